@@ -319,7 +319,11 @@ impl<'a> Body<'a> {
                 waited.map_err(|error| Error::transport(&self.target, "receiving the body", error))?;
             }
 
-            let received = timeout(self.request_timeout, stream.receive(term.decoder.room())).await;
+            let room = term.decoder.room();
+            let received = match &mut self.chunks {
+                Some(chunks) => timeout(self.request_timeout, chunks.receive(stream, room)).await,
+                None => timeout(self.request_timeout, stream.receive(room)).await,
+            };
             // Pass the new bytes to the decoder, which fails if they are not valid chunks. A timeout or a failed read
             // is handled by `record` below.
             if let Ok(Ok(count)) = received

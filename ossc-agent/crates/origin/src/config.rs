@@ -280,7 +280,7 @@ impl Config {
             dialer,
             request_timeout: self.request_timeout,
             routes: Default::default(),
-            paused_until: Default::default(),
+            pause: Default::default(),
         })
     }
 }

@@ -361,7 +361,7 @@ impl Connection {
         let is_in_storage = route.as_ref().is_some_and(|route| !route.is_at_hub);
         // A pause for the rate limit applies to the hub only, and not to the hub's storage.
         if !is_in_storage {
-            session.wait_for_pause().await;
+            session.pause.wait().await;
         }
 
         let credentials = session.credentials.get(&session.dialer).await?;
@@ -486,8 +486,12 @@ impl Connection {
             _ => None,
         };
         let connected = session.dialer.connect(server, hub, self.nic.as_ref()).await;
-        let mut stream =
-            connected.map_err(|error| observed.fail(Error::transport(target, "connecting", error)))?;
+        let mut stream = connected.map_err(|error| {
+            // The object's URL does not reveal the storage's host, which a firewall may block.
+            let target =
+                if hub.is_some() { &format!("{target} at {}", server.host_header()) } else { target };
+            observed.fail(Error::transport(target, "connecting", error))
+        })?;
         observed.on_connected(stream.local_address(), self.nic.as_ref());
 
         match round_trip(&mut stream, target, request, timeout).await {

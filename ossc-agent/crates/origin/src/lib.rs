@@ -28,6 +28,7 @@ mod layer;
 mod list;
 mod located;
 mod location;
+mod pause;
 mod provider;
 mod response;
 mod route;

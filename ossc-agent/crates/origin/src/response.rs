@@ -166,8 +166,7 @@ impl ResponseHead {
     pub(super) fn is_xorb_range(&self, range: ByteRange) -> bool {
         let expected = format!("bytes {}-{}/", range.start(), range.end() - 1);
         self.status == 206
-            && self.content_length == Some(range.len())
-            && self.transfer_encoding.is_none()
+            && self.check_body_length(range.len()).is_ok()
             && self.content_range.as_ref().is_none_or(|found| found.starts_with(&expected))
     }
 
@@ -255,11 +254,14 @@ impl ResponseHead {
             return Err(format!("Content-Range '{found}' instead of '{expected}'"));
         }
 
+        self.check_body_length(range.len())
+    }
+
+    /// Checks that the headers allow a body of `expected` bytes.
+    fn check_body_length(&self, expected: u64) -> Result<(), String> {
         match (self.content_length, &self.transfer_encoding) {
-            (Some(length), None) if length == range.len() => Ok(()),
-            (Some(length), None) => {
-                Err(format!("Content-Length {length} for a range of {} bytes", range.len()))
-            }
+            (Some(length), None) if length == expected => Ok(()),
+            (Some(length), None) => Err(format!("Content-Length {length} for a range of {expected} bytes")),
             // Without `Content-Length`, the range determines the length of the body.
             (None, encoding) if encoding.is_none() || self.is_chunked() => Ok(()),
             (_, encoding) => Err(format!("Transfer-Encoding '{}'", encoding.as_deref().unwrap_or_default())),

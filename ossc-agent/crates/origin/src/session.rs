@@ -9,8 +9,8 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use hyper::Method;
@@ -21,11 +21,12 @@ use super::credentials::Credentials;
 use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
 use super::error::{Error, ErrorResponse, Result, ServiceError, sanitize_for_log};
+use super::pause::Pause;
 use super::provider::Reaction;
 use super::response::is_same_second;
 use super::route::{Route, Routes};
 use super::sign::{self, Header};
-use ossc_base::{Backoff, ByteSize, Object, ThrottleBackoff, error_chain, lock, millis};
+use ossc_base::{Backoff, ByteSize, Object, ThrottleBackoff, error_chain, millis};
 use ossc_http::authority::Authority;
 use ossc_http::dial::Dialer;
 use ossc_http::exchange::{self, Limits, Response};
@@ -88,9 +89,8 @@ pub(crate) struct Session {
     pub(crate) routes: Routes,
     /// How long the server may stay silent before a request fails.
     pub(crate) request_timeout: Duration,
-    /// The time at which the server will accept requests again. It is set when the server rejects a request because of
-    /// its rate limit.
-    pub(crate) paused_until: Mutex<Option<Instant>>,
+    /// Begins when the server rejects a request because of its rate limit.
+    pub(crate) pause: Pause,
 }
 
 impl Session {
@@ -246,34 +246,6 @@ impl Session {
         Ok(route)
     }
 
-    /// Pauses all requests to the server for `wait`, the time that the server asked for. The pause stays in effect even
-    /// if the caller abandons the request that the server rejected.
-    pub(crate) fn pause(&self, wait: Duration) {
-        let now = Instant::now();
-        let mut until = lock(&self.paused_until);
-        let is_new_pause = until.is_none_or(|until| until <= now);
-        if is_new_pause {
-            tracing::warn!(
-                event = "hub_limit_reached",
-                wait_ms = millis(wait),
-                "the server is rate limiting requests; waiting as long as it asks; \
-                 hint: with a token, the server allows more requests"
-            );
-        }
-        // Never shorten a pause that is already in effect.
-        *until = (*until).max(Some(now + wait));
-    }
-
-    /// Waits until the server accepts requests again, if it asked for a pause.
-    pub(crate) async fn wait_for_pause(&self) {
-        let until = *lock(&self.paused_until);
-        let wait = until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()));
-        if !wait.is_zero() {
-            // Wait up to 10 % longer at random, so that the waiting requests do not all resume at the same moment.
-            tokio::time::sleep(wait.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
-        }
-    }
-
     /// Calls [`Self::send`] with a request for a bucket or for an object in it.
     pub(crate) async fn request(
         &self,
@@ -324,7 +296,7 @@ impl Session {
         attempt: u32,
         recovery: &mut AuthRecovery,
     ) -> Result<Response> {
-        self.wait_for_pause().await;
+        self.pause.wait().await;
 
         let credentials = self.credentials.get(&self.dialer).await?;
         recovery.last_credentials.clone_from(&credentials);
@@ -485,7 +457,7 @@ impl AuthRecovery {
             && self.waits < MAX_WAITS
         {
             self.waits += 1;
-            session.pause(wait);
+            session.pause.begin(wait);
             return true;
         }
 

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
+use crate::pause::Pause;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest};
 use crate::sources::hub::repository::Repository;
@@ -70,6 +71,10 @@ pub struct Xet {
     state: Mutex<State>,
     /// Whether a failure was already logged.
     has_reported: AtomicBool,
+    /// Whether the warning that a required file cannot be reached was already logged.
+    has_warned: AtomicBool,
+    /// Holds back the requests for files that must be read from Xet. Other files use plain HTTP instead of waiting.
+    pub(crate) rate_limit: Pause,
 }
 
 #[derive(Debug, Default)]
@@ -141,6 +146,8 @@ impl Xet {
             token: Default::default(),
             state: Mutex::default(),
             has_reported: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
+            rate_limit: Pause::default(),
         })
     }
 
@@ -232,12 +239,38 @@ impl Xet {
     }
 
     /// Handles a failure of Xet: falls back to plain HTTP for a while, and discards the cached terms of the file.
+    ///
+    /// A file that must be read from Xet has no fallback. It waits for the end of a rate limit, and keeps its terms.
     pub(crate) fn on_failure(&self, key: &str, error: &Error) {
         let mut state = lock(&self.state);
+        state.failed_at = Some(Instant::now());
+
+        if state.required.contains(key) {
+            if let Some(wait) = error.service().and_then(|service| service.retry_after) {
+                return self.rate_limit.begin(wait);
+            }
+            if matches!(error, Error::Transport { .. }) {
+                self.warn_unreachable(key, error);
+            }
+        }
+
         state.reconstructions.retain(|reconstruction| reconstruction.key != key);
         state.required.remove(key);
-        state.failed_at = Some(Instant::now());
         self.report(error);
+    }
+
+    /// Warns once that a server cannot be reached, without which the file `key` does not load.
+    fn warn_unreachable(&self, key: &str, error: &Error) {
+        let has_warned = self.has_warned.swap(true, Ordering::Relaxed);
+        if !has_warned {
+            tracing::warn!(
+                event = "xet_unreachable",
+                object = key,
+                cause = error_chain(error),
+                "cannot reach Xet, and the hub serves this file in no other way; \
+                 hint: allow this host in the firewall or proxy"
+            );
+        }
     }
 
     /// Logs a failure, unless an earlier failure was already logged.
@@ -255,7 +288,7 @@ impl Xet {
     /// Finds the term that contains `offset`, and queries Xet if necessary.
     ///
     /// The query runs in its own task, so it continues even if the caller's future is dropped. A retry then finds the
-    /// result in the cache.
+    /// result in the cache. That task also handles a failure, because no caller may be left to see it.
     pub(crate) async fn term_at(self: &Arc<Self>, object: &Object, offset: u64) -> Result<Term> {
         let known_term = move |this: &Self, object: &Object| {
             lock(&this.state)
@@ -274,7 +307,9 @@ impl Xet {
             let mut token = this.token.lock().await;
             // Another query may have cached the term while this task was waiting for the lock.
             if known_term(&this, &task_object).is_none() {
-                this.query(&mut token, &task_object, offset).await?;
+                this.rate_limit.wait().await;
+                let queried = this.query(&mut token, &task_object, offset).await;
+                queried.inspect_err(|error| this.on_failure(&task_object.key, error))?;
             }
             Ok::<_, Error>(known_term(&this, &task_object))
         });
@@ -324,7 +359,8 @@ impl Xet {
             // test runs at the first query, and again after a failed query.
             let dialed =
                 session.dialer.connect(&term.address.server, Some(hub), session.dialer.next_source()).await;
-            dialed.map_err(|error| Error::transport(&term.address.server.host, "connecting", error))?;
+            dialed
+                .map_err(|error| Error::transport(&term.address.server.host_header(), "connecting", error))?;
         }
 
         *kept_token = Some(token);
@@ -393,7 +429,7 @@ impl Xet {
         let attempt = 1;
         match self.repository.session.attempt(&request, attempt, &mut AuthRecovery::default()).await {
             Err(Error::Transport { step, source, .. }) => {
-                Err(Error::transport(&route.server.host, step, source))
+                Err(Error::transport(&route.server.host_header(), step, source))
             }
             // Report a refusal (any status except 429 and 5xx) as an invalid response. The original error carries
             // advice that is meant for the hub, and does not apply to Xet.

@@ -1,15 +1,17 @@
 //! Tests of downloads from a hub that has its files in Xet.
 
 use std::fs;
+use std::net::TcpListener;
 use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
 use e2e::soak::checks::{MAX_RSS_KIB, peak_kib};
 use oss_server::{Config, Dialect, Entry, Fault, HubConfig, Object, Rule, synthetic};
+use serde_json::json;
 
 use crate::MIB;
-use crate::download::small::SmallDownload;
+use crate::download::small::{SmallDownload, document};
 
 const WEIGHTS: &str = "weights.bin";
 
@@ -114,6 +116,22 @@ fn a_file_that_the_hub_refuses_over_http_loads_from_xet() -> anyhow::Result<()> 
         !log.contains("XET-TOKEN") && !log.contains("STORAGE-SIGNATURE"),
         "a secret is in the log:\n{log}"
     );
+    Ok(())
+}
+
+#[test]
+fn a_file_that_only_xet_serves_names_the_server_that_does_not_answer() -> anyhow::Result<()> {
+    let hub = Hub::new(2, 0)?;
+    hub.refuse_plain_http();
+    let silent = TcpListener::bind("127.0.0.1:0")?;
+    let address = silent.local_addr()?;
+    let token = json!({"casUrl": format!("http://{address}"), "accessToken": "a", "exp": u32::MAX});
+    hub.site.server.faults().add(Rule::new(document(token.to_string())).target("*read-token*"));
+
+    let download = hub.download().option("--request-timeout", "3").spawn()?;
+    let warning = download.wait_for("xet_unreachable")?;
+    download.terminate()?;
+    ensure!(warning.line().contains(&address.to_string()), "{}", warning.line());
     Ok(())
 }
 

@@ -103,6 +103,7 @@ impl Connection {
         range: ByteRange,
     ) -> Result<Received> {
         let request = async {
+            xet.rate_limit.wait().await;
             let term = xet.term_at(object, range.start()).await?;
             self.request_term(session, xet, object, range, &term).await
         };
@@ -136,7 +137,8 @@ impl Connection {
         response.observed.on_response(status, response.head.request_id());
 
         let error = if matches!(status, 429 | 500..) {
-            let refusal = ErrorResponse::new(session.endpoint.provider, status);
+            let header = |name: &str| response.head.header(name);
+            let refusal = ErrorResponse::from_headers(session.endpoint.provider, status, header, None, &[]);
             let is_signed = false;
             Error::Service(Box::new(session.service_error("GET", &target, &refusal, is_signed)))
         } else if !response.head.is_xorb_range(term.in_xorb) {

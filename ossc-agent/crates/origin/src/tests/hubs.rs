@@ -217,7 +217,7 @@ async fn no_request_is_sent_before_the_limit_of_a_hub_has_ended() {
     let range = ByteRange::new(0, 9);
     let mut at_storage = client.connection(None);
     read(&mut at_storage, &objects[0], range).await.unwrap();
-    client.sources[0].session().unwrap().pause(Duration::from_secs(600));
+    client.sources[0].session().unwrap().pause.begin(Duration::from_secs(600));
     assert!(server.log().wait_idle(Duration::from_secs(60)));
     server.log().clear();
     for object in &objects[1..] {

@@ -127,6 +127,34 @@ async fn any_range_of_a_refused_file_is_read_and_its_addresses_are_renewed() {
     reader.read(0, 1).await.unwrap();
 }
 
+#[tokio::test]
+async fn terms_may_come_through_a_proxy_that_answers_in_chunks() {
+    let mut reader = Reader::new(HubConfig::default(), 4096).await;
+    reader.refuse_plain_http();
+    reader.server.faults().add(Rule::new(Fault::Chunked).target(XORB));
+    for (start, end) in [(0, SIZE), (65_002, 65_004), (6_400_000, SIZE)] {
+        reader.read(start, end).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_refused_file_sends_no_request_before_the_limit_of_xet_has_ended() {
+    for target in ["*read-token*", QUERY, XORB] {
+        let mut reader = Reader::new(HubConfig::default(), 4096).await;
+        reader.refuse_plain_http();
+        let limit = Fault::Header { name: "RateLimit".to_owned(), value: "\"api\";r=0;t=600".to_owned() };
+        reader.server.faults().add(Rule::new(status(429)).target(target));
+        reader.server.faults().add(Rule::new(limit).target(target));
+        assert!(reader.read(0, 1).await.unwrap_err().is_throttled(), "{target}");
+
+        assert!(reader.server.log().wait_idle(Duration::from_secs(60)));
+        reader.server.log().clear();
+        let waiting = tokio::time::timeout(Duration::from_millis(200), reader.read(0, 1));
+        assert!(waiting.await.is_err(), "{target}");
+        assert!(reader.server.log().entries().is_empty(), "{target}");
+    }
+}
+
 #[test]
 fn a_reconstruction_must_add_up() {
     let valid = include_str!("../../../../../tests/fuzz/corpus/xet_reconstruction/shared");
