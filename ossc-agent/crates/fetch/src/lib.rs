@@ -25,6 +25,7 @@ mod connections;
 mod context;
 mod copy;
 mod error;
+mod faster_way;
 mod hashers;
 mod load_progress;
 mod nic_balancer;

@@ -2,13 +2,14 @@
 //!
 //! Xet is the storage of Hugging Face. A *term* is a compressed run of chunks of a file, which one connection reads
 //! in order. A *plain request* fetches uncompressed bytes instead. `transfer` reports the bytes of the load to this
-//! module, and `terms` decides which requests fetch terms.
+//! module, and `terms` decides which requests fetch terms. No term may run while `faster_way` prefers plain requests.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::connections::Connections;
+use super::faster_way::{Change, FasterWay, Progress, Way};
 use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
@@ -43,11 +44,15 @@ const MAX_GROWTH: f64 = 2.0;
 pub(super) struct TermLimiter {
     /// About how many bytes have crossed the link.
     bytes: AtomicU64,
+    /// How many bytes of files have arrived.
+    file_bytes: AtomicU64,
     /// When the first byte arrived.
     began: OnceLock<Instant>,
     /// The file of each running term.
     pub(super) files: Arc<Lock<Vec<FileId>>>,
     state: Lock<Limit>,
+    /// The comparison of terms with plain requests. It begins with the first term.
+    faster_way: Lock<Option<FasterWay>>,
     /// Whether the last terms of the load have left the link idle. No new terms are started then, and the remaining
     /// blocks are fetched with plain requests.
     pub(super) is_ending: AtomicBool,
@@ -63,6 +68,8 @@ struct Limit {
     window_start_bytes: u64,
     /// The highest rate of any measurement, in bytes per second.
     best_rate: f64,
+    /// The rate of the path when packets were last seen to queue on it, in bytes per second.
+    queued_rate: f64,
     /// Number of terms that the network path needs: `MIN_TERMS`, plus one for each `BYTES_IN_FLIGHT` of its
     /// bandwidth-delay product.
     for_path: u32,
@@ -122,8 +129,9 @@ impl Limit {
             }
         }
 
-        if queued_rate.is_some() {
+        if let Some(rate) = queued_rate {
             self.queued_at = Some(seconds);
+            self.queued_rate = rate;
         }
         let trusts_queue = self
             .queued_at
@@ -136,6 +144,7 @@ impl TermLimiter {
     /// Counts written bytes. The bytes of a term are compressed, so about an eighth fewer have crossed the link.
     pub(super) fn on_bytes(&self, bytes: u64, is_term: bool) {
         self.began.get_or_init(Instant::now);
+        self.file_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.bytes.fetch_add(if is_term { bytes - bytes / 8 } else { bytes }, Ordering::Relaxed);
     }
 
@@ -152,6 +161,37 @@ impl TermLimiter {
         let near_best_rate = self.state.with(|limit| limit.best_rate * MIN_UTILIZATION);
         let average_rate = self.bytes() as f64 / self.seconds();
         near_best_rate.max(average_rate)
+    }
+
+    fn progress(&self) -> Progress {
+        Progress { seconds: self.seconds(), bytes: self.file_bytes.load(Ordering::Relaxed) }
+    }
+
+    /// Begins to compare terms with the plain requests so far, unless an earlier term has done so.
+    pub(super) fn begin_comparison(&self, missing_bytes: u64) {
+        let now = self.progress();
+        // The average alone is too low, because it includes TCP's slow start.
+        let link_rate = self.state.with(|limit| limit.best_rate.max(limit.queued_rate));
+        let plain_rate = link_rate.max(now.bytes as f64 / now.seconds);
+        self.faster_way.with(|choice| {
+            choice.get_or_insert_with(|| FasterWay::new(plain_rate, now.bytes + missing_bytes, now));
+        });
+    }
+
+    /// Reports that a request of the way `observed` is running, and returns the way that the load should use.
+    pub(super) fn faster_way(&self, observed: Way) -> Way {
+        let (way, change) = self.faster_way.with(|choice| match choice {
+            Some(choice) => {
+                let change = choice.observe(observed, self.progress());
+                (choice.way(), change)
+            }
+            None => (Way::Xet, None),
+        });
+
+        if let Some(change) = change {
+            log_change(way, change);
+        }
+        way
     }
 
     /// The number of terms that the path needs, however short the load is.
@@ -182,6 +222,25 @@ impl TermLimiter {
 
         let terms = self.state.with(|limit| limit.update(sample))?;
         Some(terms.min(max_terms))
+    }
+}
+
+fn log_change(way: Way, change: Change) {
+    let rate = format!("{:.1} MB/s", change.rate / 1e6);
+    let other_rate = format!("{:.1} MB/s", change.expected_rate / 1e6);
+    match way {
+        Way::Plain => tracing::info!(
+            event = "xet_slower",
+            xet = rate,
+            plain = other_rate,
+            "the load is slower with Xet than it was over plain HTTP; continuing over plain HTTP"
+        ),
+        Way::Xet => tracing::info!(
+            event = "xet_faster",
+            xet = other_rate,
+            plain = rate,
+            "the load is slower over plain HTTP than it was with Xet; returning to Xet"
+        ),
     }
 }
 

@@ -10,7 +10,8 @@
 //!
 //! For these reasons, few terms run at a time (see `term_limiter`). They run in different files if the order of the
 //! load allows it, and a connection continues with the next term of its file. As soon as a term delays a blocked
-//! reader or the load, its blocks go back to the queue and are fetched with plain requests.
+//! reader or the load, its blocks go back to the queue and are fetched with plain requests. All terms end if Xet turns
+//! out slower than plain requests (see `faster_way`).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use super::connection::{Body, Connection};
 use super::context::FetchContext;
+use super::faster_way::Way;
 use super::sync::Lock;
 use ossc_base::{Extent, FileId, Priority};
 use ossc_modeldir::File;
@@ -40,6 +42,8 @@ const MAX_QUERY_WAIT: Duration = Duration::from_secs(1);
 const PREPARED_FILES: usize = 2;
 /// How often a waiting connection checks whether it may start a term.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often a running term checks whether Xet is still the faster way.
+const COMPARE_INTERVAL: Duration = Duration::from_millis(50);
 /// Seconds that the load may lose because its last terms leave the link partly idle. The time that one block takes is
 /// added to this allowance. Once more time is lost, a term gives half of its blocks to idle connections.
 const MAX_LOST_TIME: f64 = 0.02;
@@ -189,8 +193,17 @@ fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
     let is_useful = saves_time(size, rate, terms, shared.threads)
         && !limiter.is_ending.load(Ordering::Relaxed)
         && !shared.checksums.has_mismatched(file.id())
-        && !queue.has_short_read();
+        && !queue.has_short_read()
+        && limiter.faster_way(Way::Plain) == Way::Xet;
     is_useful.then_some(terms)
+}
+
+/// Completes when Xet has turned out slower than plain requests. Each request for a term waits for this, because a slow
+/// term may take very long to reach the end of its block.
+pub(super) async fn xet_is_slower(shared: &FetchContext) {
+    while shared.term_limiter.faster_way(Way::Xet) == Way::Xet {
+        tokio::time::sleep(COMPARE_INTERVAL).await;
+    }
 }
 
 /// Adds the missing blocks of the compressed term at `offset` to an extent. Returns the term's end, or `None` if no
@@ -257,6 +270,7 @@ impl TermRequest {
     /// Counts a term that ends at `end` as running, until the request is dropped.
     fn start(shared: &FetchContext, xet: Arc<Xet>, file: FileId, end: u64, priority: Priority) -> Self {
         let limiter = &shared.term_limiter;
+        limiter.begin_comparison(shared.queue.missing_bytes());
         limiter.files.with(|files| files.push(file));
         let for_path = limiter.for_path();
         shared.connections.with(|path| path.keep_at_least(for_path));
@@ -295,6 +309,15 @@ impl TermRequest {
             give_back(shared, &second_half, self.priority);
         }
         true
+    }
+
+    /// Ends the term. Returns the `remaining` blocks to the queue, except for the first, which may be partly written.
+    pub(super) fn abandon(self, shared: &FetchContext, remaining: &mut Extent) {
+        let blocks = remaining.blocks.start + 1..remaining.blocks.end;
+        if !blocks.is_empty() {
+            remaining.blocks.end = blocks.start;
+            give_back(shared, &Extent { file: self.file, blocks }, self.priority);
+        }
     }
 
     /// Whether the next term of the file is as urgent as any other work, and the running terms are within their limit.

@@ -30,7 +30,7 @@ use super::progress::BlockState;
 use super::queue::AfterBlock;
 use super::request_meter::RequestMeter;
 use super::stall_detector::{Timeout, WaitKind};
-use super::terms::TermRequest;
+use super::terms::{TermRequest, xet_is_slower};
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
 use ossc_modeldir::{Error as FileError, File, ReceiveError};
 use ossc_origin::Sink;
@@ -216,14 +216,24 @@ impl<'a> Transfer<'a> {
         &mut self,
         source: &mut impl Connection,
         nic: usize,
-        is_new_connection: bool,
+        mut is_new_connection: bool,
     ) -> Result<AfterBlock, RequestError> {
+        let shared = self.shared;
         loop {
-            if self.term.is_some() {
+            let has_term = self.term.is_some();
+            if has_term {
                 source.accept_term();
+                is_new_connection = true;
             }
 
-            let result = self.request(source, nic, is_new_connection || self.term.is_some()).await;
+            let result = tokio::select! {
+                biased;
+                result = self.request(source, nic, is_new_connection) => result,
+                () = xet_is_slower(shared), if has_term => {
+                    self.abandon_term();
+                    Ok(AfterBlock::Continue)
+                }
+            };
             // After a failure, mark the current term as the transfer's last term. Otherwise the retries of all
             // following terms would add up, and that many retries would pause the use of Xet.
             if result.is_err()
@@ -236,6 +246,15 @@ impl<'a> Transfer<'a> {
             if after == AfterBlock::Break || self.position == self.end {
                 return Ok(after);
             }
+        }
+    }
+
+    /// Gives up the Xet term. The next request fetches only the rest of the current block, as plain bytes.
+    fn abandon_term(&mut self) {
+        if let Some(term) = self.term.take() {
+            term.abandon(self.shared, &mut self.remaining);
+            let block_bytes = self.layout.block_size().bytes();
+            self.end = self.end.min(u64::from(self.remaining.blocks.end) * block_bytes);
         }
     }
 
@@ -299,7 +318,8 @@ impl<'a> Transfer<'a> {
             // The bytes that were received for an unwritten chunk are lost. The next try uses small chunks, so that
             // it loses fewer bytes if it fails too.
             self.chunks.size = MIN_CHUNK_SIZE;
-        } else if let Some(term) = &self.term {
+        } else if let (Ok(AfterBlock::Continue), Some(term)) = (&result, &self.term) {
+            // `fetch` may cancel this wait, and would then miss a `Break`.
             term.drain(&mut body, self.position).await;
         }
         result

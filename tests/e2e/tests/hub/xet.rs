@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use e2e::agent::{AgentCommand, exit};
 use e2e::soak::checks::{MAX_RSS_KIB, peak_kib};
 use oss_server::{Config, Dialect, Entry, Fault, HubConfig, Object, Rule, synthetic};
@@ -64,10 +64,25 @@ fn is_term(entry: &Entry) -> bool {
     entry.query.contains("xorb=")
 }
 
+/// Loads from a hub that `prepare` has set up, and returns the hub and the log of a load that has stayed with Xet.
+///
+/// On a starved machine, terms may really be slower than the link. Such a load is repeated.
+fn load_with_terms(prepare: impl Fn(&Hub)) -> anyhow::Result<(Hub, String)> {
+    let mut log = String::new();
+    for _ in 0..3 {
+        let hub = Hub::new(48, 3)?;
+        prepare(&hub);
+        log = hub.load()?;
+        if !log.contains("xet_slower") {
+            return Ok((hub, log));
+        }
+    }
+    bail!("each load has left a fast Xet:\n{log}")
+}
+
 #[test]
 fn a_full_link_carries_compressed_terms_after_one_query_slow() -> anyhow::Result<()> {
-    let hub = Hub::new(48, 3)?;
-    let log = hub.load()?;
+    let (hub, log) = load_with_terms(|_| ())?;
     ensure!(log.matches("xet_queried").count() == 1 && !log.contains("checksum_mismatched"), "{log}");
     let sent = hub.site.server.log().bytes_sent(|entry: &Entry| !is_term(entry) && entry.status == 206);
     ensure!(sent < 46 * MIB, "{sent} plain bytes were sent:\n{log}");
@@ -90,12 +105,28 @@ fn the_terms_of_several_shards_give_their_bytes_after_one_query_each_slow() -> a
 }
 
 #[test]
-fn a_file_with_wrong_chunks_comes_again_over_plain_http_slow() -> anyhow::Result<()> {
+fn a_load_leaves_a_slow_xet_for_plain_http_slow() -> anyhow::Result<()> {
     let hub = Hub::new(48, 3)?;
-    for offset in (1..24).map(|count| count * MIB / 2) {
-        hub.site.server.faults().add(Rule::new(Fault::Flip { offset }).target("*xorb=*"));
-    }
-    let log = hub.load()?;
+    // A term would take minutes.
+    hub.site.server.faults().add(Rule::new(Fault::Drip { rate: 8 << 10 }).target("*xorb=*"));
+
+    let download = hub.download().spawn()?;
+    download.wait_for("xet_slower")?;
+    hub.site.server.set_rate(0);
+    let ended = download.wait()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(fs::read(hub.site.path("model").join(WEIGHTS))? == hub.contents, "wrong bytes");
+    ensure!(!ended.log_text().contains("checksum_mismatched"), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn a_file_with_wrong_chunks_comes_again_over_plain_http_slow() -> anyhow::Result<()> {
+    let (_hub, log) = load_with_terms(|hub| {
+        for offset in (1..24).map(|count| count * MIB / 2) {
+            hub.site.server.faults().add(Rule::new(Fault::Flip { offset }).target("*xorb=*"));
+        }
+    })?;
     ensure!(log.contains("checksum_mismatched"), "{log}");
     Ok(())
 }

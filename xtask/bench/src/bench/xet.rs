@@ -29,6 +29,7 @@ enum Hub {
     WithXet,
     Mirror,
     Blocked,
+    SlowStorage,
 }
 
 /// The name, the model, the path unless it is loopback, the hub, and the tools.
@@ -38,7 +39,7 @@ const ALL: &[Tool] = &[AgentDownload, AgentWithoutXet, HfXet, HfXetHighPerforman
 const WITH_XET: &[Tool] = &[AgentDownload, HfXet, HfXetHighPerformance];
 const AGENTS: &[Tool] = &[AgentDownload, AgentWithoutXet];
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 11] = [
     Case("xet-slow-near", Files::Bf16(1), path(1, 100), Hub::WithXet, WITH_XET),
     Case("xet-slow-distant", Files::Bf16(1), path(30, 100), Hub::WithXet, ALL),
     Case("xet-gigabit-near", Files::Bf16(8), path(1, 1000), Hub::WithXet, WITH_XET),
@@ -48,6 +49,7 @@ const CASES: [Case; 10] = [
     Case("xet-quantized", Files::Quantized, path(30, 100), Hub::WithXet, ALL),
     Case("xet-mirror", Files::Quantized, path(30, 100), Hub::Mirror, AGENTS),
     Case("xet-blocked", Files::Quantized, path(30, 100), Hub::Blocked, AGENTS),
+    Case("xet-throttled", Files::Bf16(1), path(30, 100), Hub::SlowStorage, AGENTS),
     Case("xet-unlimited", Files::Bf16(8), None, Hub::WithXet, AGENTS),
 ];
 
@@ -101,10 +103,13 @@ fn measure(args: &Args, case: &Case, storage: &Storage, bytes: u64, memory: &Pat
         let url = if kind == Hub::Blocked { format!("http://{}", silent.local_addr()?) } else { url };
         let mut hub = Settings { listen: Some((host, 0).into()), build, ..stored.hub(&url) };
         hub.options.extend(match kind {
-            Hub::WithXet => Some(format!("--xet-xorbs={}", stored.xorbs().display())),
+            Hub::WithXet | Hub::SlowStorage => Some(format!("--xet-xorbs={}", stored.xorbs().display())),
             Hub::Mirror => Some("--mirror".to_owned()),
             Hub::Blocked => None,
         });
+        if kind == Hub::SlowStorage {
+            hub.options.push("--fault=drip=200000,target=*term=*".to_owned());
+        }
         anyhow::Ok((Server::start(&hub)?, server, silent))
     };
     let (hub, _server, _silent) = if let Some(path) = &path { path.on_server(start)? } else { start() }?;
