@@ -20,9 +20,9 @@ pub(crate) enum Command {
     Build,
     /// Compile the eBPF programs and update the object file in the source tree, which other builds use
     Ebpf,
-    /// Load a real model with llama.cpp through the agent from a local test server (root; no cloud account)
+    /// Load a real model with llama.cpp through the agent from a local test server (uses sudo; no cloud account)
     Demo(demo::Args),
-    /// Set up, build, lint and run the tests (root; continuous integration runs this)
+    /// Set up, build, lint and run the tests (uses sudo; continuous integration runs this)
     Test(test::Args),
     /// Build an earlier release, and run its contract on it (root; `test` runs the contracts on today's program)
     Contract(contract::Args),

@@ -98,7 +98,7 @@ pub fn find(program: &str) -> Option<PathBuf> {
 }
 
 /// The command line as a developer would type it, without the path of the program.
-fn command_line(command: &Command) -> String {
+pub(crate) fn command_line(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let mut line = program.file_name().unwrap_or(program.as_os_str()).to_string_lossy().into_owned();
     for argument in command.get_args() {
@@ -113,7 +113,7 @@ pub fn require_root(command: &str) -> Result<()> {
     if !Uid::effective().is_root() {
         bail!(
             "`cargo xtask {command}` needs root, because the agent holds readers through fanotify and loads eBPF \
-             programs. Run: sudo --preserve-env=PATH,HOME cargo xtask {command}"
+             programs. Run: sudo env \"PATH=$PATH\" \"RUSTUP_HOME=$HOME/.rustup\" cargo xtask {command}"
         );
     }
     Ok(())

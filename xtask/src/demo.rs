@@ -12,15 +12,15 @@ mod requests;
 pub(crate) mod run;
 mod timeline;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::server::{Server, Settings};
 use crate::steps::Steps;
-use crate::{build, cmd, setup, toolchain};
+use crate::{build, cmd, setup, sudo, toolchain};
 
 /// Key prefix of the objects.
 const PREFIX: &str = "model/";
@@ -40,15 +40,23 @@ pub(crate) struct Args {
     /// GGUF file to load, not split into shards [default: GPT-2, downloaded from Hugging Face]
     #[arg(long, value_name = "FILE")]
     model: Option<PathBuf>,
+    /// Only load the model, which is the step that the demo runs as root
+    #[arg(long, hide = true)]
+    only_load: bool,
 }
 
 /// Installs the dependencies, builds the programs and runs the demo.
-pub(crate) fn demo(Args { model }: &Args) -> Result<()> {
-    cmd::require_root("demo")?;
+pub(crate) fn demo(Args { model, only_load }: &Args) -> Result<()> {
     if let Some(path) = model {
         ensure!(path.is_file(), "--model: {} is not a file", path.display());
     }
+    let path = model.clone().unwrap_or_else(toolchain::test_model);
+    if *only_load {
+        return load(&path);
+    }
+
     println!("{OVERVIEW}");
+    sudo::authorize("for missing packages and for the agent, which holds readers and loads eBPF programs")?;
     let mut steps = Steps::new(2);
     let install = || {
         setup::demo()?;
@@ -57,19 +65,27 @@ pub(crate) fn demo(Args { model }: &Args) -> Result<()> {
     steps.run("install llama.cpp and a model, compile the agent and the test server", || {
         setup::alongside(install, build::demo)
     })?;
-    let model = model.clone().unwrap_or_else(toolchain::test_model);
-    steps.run("load the model", || {
-        let target = cmd::root().join("target");
-        let scratch = tempfile::Builder::new().prefix("demo-").tempdir_in(&target);
-        let scratch =
-            scratch.with_context(|| format!("cannot create a directory in {}", target.display()))?;
-        let outcome = run_demo(&model, scratch.path());
-        scratch.close().context("cannot remove the files of the demo")?;
-        outcome
-    })?;
+    steps.run("load the model", || load_as_root(&path))?;
     steps.print();
     println!("{REAL_BUCKET}");
     Ok(())
+}
+
+/// Runs [`load`] in a process of root, which finds llama.cpp in the user's cache folder.
+fn load_as_root(model: &Path) -> Result<()> {
+    let mut command = Command::new(env::current_exe().context("cannot find the program of xtask")?);
+    command.args(["demo", "--only-load", "--model"]).arg(model);
+    command.envs(toolchain::cache_dir().parent().map(|caches| ("XDG_CACHE_HOME", caches)));
+    sudo::run(command)
+}
+
+fn load(model: &Path) -> Result<()> {
+    let target = cmd::root().join("target");
+    let scratch = tempfile::Builder::new().prefix("demo-").tempdir_in(&target);
+    let scratch = scratch.with_context(|| format!("cannot create a directory in {}", target.display()))?;
+    let outcome = run_demo(model, scratch.path());
+    scratch.close().context("cannot remove the files of the demo")?;
+    outcome
 }
 
 const OVERVIEW: &str = "\

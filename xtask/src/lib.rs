@@ -26,6 +26,7 @@ mod releases;
 mod soak;
 mod steps;
 mod stores;
+mod sudo;
 mod test;
 mod tidy;
 mod vm;

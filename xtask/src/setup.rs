@@ -1,9 +1,10 @@
 //! `cargo xtask setup`: installs missing dependencies on Debian and Ubuntu. It prints what it installs and why. It
 //! installs only what is missing, so other commands can call it each time.
 //!
-//! Debian packages are installed system-wide, while bpf-linker and the Python packages go into the project's cache
+//! Debian packages are installed system-wide, through sudo, while bpf-linker and the Python packages go into the project's cache
 //! folder. On other distributions no system packages are installed, and the error names those that are needed.
 
+mod apt;
 mod ebpf;
 mod hub_clients;
 pub mod shares;
@@ -16,12 +17,13 @@ use std::sync::Once;
 use std::thread;
 
 use anyhow::{Context as _, Result, ensure};
-use nix::unistd::Uid;
+use nix::sys::statfs::{TRACEFS_MAGIC, statfs};
 
 pub use self::hub_clients::hf_xet;
 pub(crate) use self::hub_clients::xet_server;
 use crate::arch::Arch;
 use crate::cmd::{self, find};
+use crate::sudo;
 use crate::toolchain::{cache_dir, test_model, tools_dir, venv, venv_python};
 
 pub(crate) use ebpf::ebpf;
@@ -503,12 +505,14 @@ fn pip() -> Result<Command> {
 
 /// Mounts tracefs, because the agent does not mount it itself.
 fn tracefs() -> Result<()> {
-    if Path::new(TRACEFS).join("events").is_dir() {
+    // Only root can look into the folder.
+    if statfs(TRACEFS).is_ok_and(|mounted| mounted.filesystem_type() == TRACEFS_MAGIC) {
         return Ok(());
     }
     println!("setup: mounting tracefs at {TRACEFS}: eBPF programs attach to its tracepoints");
-    require_root(&format!("mount -t tracefs tracefs {TRACEFS}"))?;
-    cmd::run_quietly(Command::new("mount").args(["-t", "tracefs", "tracefs", TRACEFS]))
+    let mut mount = Command::new("mount");
+    mount.args(["-t", "tracefs", "tracefs", TRACEFS]);
+    sudo::run(mount)
 }
 
 /// Installs packages of Debian or Ubuntu, or updates them to the newest version.
@@ -520,45 +524,15 @@ fn install_packages(packages: &[&str]) -> Result<()> {
         find("apt-get").is_some(),
         "setup can install packages only on Debian and Ubuntu; install the contents of these packages: {list}"
     );
-    require_root(&format!("apt-get install {list}"))?;
-    UPDATE.call_once(update_package_lists);
+    UPDATE.call_once(apt::update);
     let is_installed = |need: &&Dependency| find(need.program).is_some();
     let before: Vec<_> = TEST_DEPENDENCIES.iter().filter(is_installed).collect();
-    apt_get_install(packages)?;
+    apt::install(packages)?;
     // apt removes a package that conflicts with a new one, such as qemu-utils of backports with the stable qemu-system-x86.
     for Dependency { package, .. } in before.into_iter().filter(|need| !is_installed(need)) {
         println!("setup: apt-get has removed {package}, which the tests need");
-        apt_get_install(&[package])?;
+        apt::install(&[package])?;
     }
-    Ok(())
-}
-
-fn apt_get_install(packages: &[&str]) -> Result<()> {
-    println!("setup: apt-get install {}", packages.join(" "));
-    cmd::run_quietly(apt_get().args(["install", "--yes", "--no-install-recommends"]).args(packages))
-}
-
-/// Updates the package lists. Errors are not fatal.
-fn update_package_lists() {
-    println!("setup: apt-get update");
-    // If one package source of the user fails, the lists of the others are still updated.
-    if !succeeds(apt_get().arg("update")) {
-        println!("setup: apt-get update failed; continuing with the existing package lists");
-    }
-}
-
-fn apt_get() -> Command {
-    let mut command = Command::new("apt-get");
-    command.arg("--quiet=2").env("DEBIAN_FRONTEND", "noninteractive");
-    command.stdin(Stdio::null()).stdout(Stdio::null());
-    command
-}
-
-fn require_root(command: &str) -> Result<()> {
-    ensure!(
-        Uid::effective().is_root(),
-        "setup needs root for `{command}`: run it as root, or run this command as root"
-    );
     Ok(())
 }
 

@@ -9,6 +9,7 @@
 //! run a debug agent. The paths of both agents, and of the Python with the official SDKs, are in `OSSC_*` variables.
 
 mod changed;
+mod open_path;
 mod slowest;
 
 use std::num::NonZero;
@@ -16,11 +17,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, thread};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use crate::steps::Steps;
 use crate::vm::KernelChoice;
-use crate::{build, cmd, ebpf, lint, setup, stores, toolchain, vm};
+use crate::{build, cmd, ebpf, lint, setup, stores, sudo, toolchain, vm};
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
@@ -55,9 +56,14 @@ pub(crate) fn test(args: &Args) -> Result<()> {
     if let Some(commit) = &args.changed {
         return changed::test(commit, args.list);
     }
-    cmd::require_root("test")?;
+    if args.all {
+        cmd::require_root("test --all")?;
+    }
     let is_named = !args.names.is_empty();
     setup::ubuntu::check(!is_named && !args.quick)?;
+    sudo::authorize(
+        "for missing packages and for the tests, which mount file systems and load eBPF programs",
+    )?;
     let (count, profile, agent) = match args {
         _ if is_named && args.release => (3, "all", "release"),
         _ if is_named => (3, "all", "debug"),
@@ -159,8 +165,13 @@ impl Runner {
         // A run that fails before its first test writes no report, and must not show that of an earlier run.
         let path = target.join("nextest").join(self.profile).join("junit.xml");
         fs::remove_file(&path).ok();
-        let outcome = cmd::run(&mut command);
+        eprintln!("$ {}", cmd::command_line(&command));
+        let mut command = sudo::as_root(open_path::to(&cmd::root(), command))?;
+        let status = command.status().context("cannot start cargo-nextest")?;
+
         let report = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()));
-        outcome.and(report.map(|report| self.reports += &report))
+        let recorded = report.map(|report| self.reports += &report);
+        ensure!(status.success(), "cargo-nextest failed: {status}");
+        recorded
     }
 }
