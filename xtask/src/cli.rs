@@ -6,8 +6,8 @@ use anyhow::Result;
 use clap::Parser;
 
 use crate::{
-    benchmarks, build, cmd, contract, demo, deny, dist, ebpf, fuzz, kubernetes, lint, setup, soak, stores,
-    test, tidy, vm,
+    benchmarks, build, cmd, contract, demo, deny, dist, ebpf, fuzz, kubernetes, lint, picture, setup, soak,
+    stores, test, tidy, vm,
 };
 
 /// Tasks for developers of ossc.
@@ -36,6 +36,8 @@ pub(crate) enum Command {
     Lint,
     /// Write the names of all log events to docs/reference/log-events.txt, which `lint` compares with the code
     LogEvents,
+    /// Trace a start of llama-server during its download, and draw docs/reference/trace.png (root; needs micromamba)
+    Picture,
     /// Run the fuzzers of tests/fuzz on all parsers of external input (nightly Rust)
     Fuzz(fuzz::Args),
     /// Load models with random readers, faults, kills and evictions, and check all guarantees (root)
@@ -66,6 +68,7 @@ pub fn run() -> Result<()> {
         Command::Deny => deny::deny(),
         Command::Lint => lint::lint(),
         Command::LogEvents => tidy::write_log_events(&cmd::root()),
+        Command::Picture => picture::picture(),
         Command::Fuzz(args) => fuzz::fuzz(&args),
         Command::Soak(args) => soak::soak(&args),
         Command::Bench(_) | Command::Cluster(_) => benchmarks::run(),

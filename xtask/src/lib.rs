@@ -22,6 +22,7 @@ mod fuzz;
 mod kubernetes;
 mod lint;
 mod manual;
+mod picture;
 mod releases;
 mod soak;
 mod steps;

@@ -322,6 +322,19 @@ pub fn rclone() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("rclone"), &["rclone=1.73.3"])?.join("rclone"))
 }
 
+/// Installs the programs of llama.cpp from conda-forge, for `picture` and `bench`. Returns their environment.
+pub fn llama() -> Result<PathBuf> {
+    let folder = tools_dir().join("llama-cpp");
+    // The same package as in tests/e2e/tests/run/llama.rs.
+    conda(&folder, &["llama.cpp=9222=cpu*"])?;
+    Ok(folder)
+}
+
+/// Installs a browser, for `picture`.
+pub(crate) fn browser() -> Result<()> {
+    programs(&[needs("chromium", "chromium", "draws the page of a trace")])
+}
+
 /// Installs oras from conda-forge, for `stores` and `bench --tcp`. Returns the program.
 pub fn oras() -> Result<PathBuf> {
     Ok(conda(&tools_dir().join("oras"), &["oras=1.2.3"])?.join("oras"))

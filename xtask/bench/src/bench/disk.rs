@@ -135,7 +135,7 @@ pub(super) fn report(
     let public =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir_in("/var/tmp")?;
     let (bin, engine) = (public.path(), Engine::llama(scratch.join("bucket"))?);
-    let _llama = Mount::read_only(bin.join("llama"), &engines::install_llama()?)?;
+    let _llama = Mount::read_only(bin.join("llama"), &setup::llama()?)?;
     fs::copy(agent.unwrap_or(&agent::release_build()), bin.join("ossc-agent"))?;
     fs::copy(setup::contender_wheels()?.join("s5cmd/bin/s5cmd"), bin.join("s5cmd"))?;
     cmd::run(

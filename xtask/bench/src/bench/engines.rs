@@ -20,8 +20,6 @@ const SIZE: &str = "2G";
 /// processors of the test machine.
 const TYPE: &str = "q8_0";
 
-/// The package of conda-forge with `llama-server`, as in tests/e2e/tests/run/llama.rs.
-const LLAMA_PACKAGE: &str = "llama.cpp=9222=cpu*";
 /// Packages of vLLM, besides PyTorch.
 const VLLM_PACKAGES: &str = "xtask/bench/vllm.txt";
 /// PyTorch for processors. PyPI has only the one for GPUs, which needs gigabytes of their libraries.
@@ -86,16 +84,6 @@ impl Engine {
         command.arg(cmd::root().join("xtask/bench/answer.py")).arg(directory.join(first));
         command
     }
-}
-
-/// Installs the programs of llama.cpp, unless the end-to-end tests have. Returns the environment.
-pub(super) fn install_llama() -> Result<PathBuf> {
-    let folder = toolchain::tools_dir().join("llama-cpp");
-    if !fs::read_to_string(folder.join("installed")).is_ok_and(|installed| installed == LLAMA_PACKAGE) {
-        create_environment(&folder, &[LLAMA_PACKAGE])?;
-        fs::write(folder.join("installed"), LLAMA_PACKAGE)?;
-    }
-    Ok(folder)
 }
 
 fn create_environment(folder: &Path, packages: &[&str]) -> Result<()> {

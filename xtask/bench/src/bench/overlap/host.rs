@@ -119,7 +119,7 @@ impl User {
 impl Host {
     /// Installs the engines. Then it moves this thread to a network that has only loopback, and to mounts that end with it.
     pub(super) fn new(agent: Option<&Path>) -> Result<Self> {
-        let ((vllm, bucket), llama) = (engines::install_vllm()?, engines::install_llama()?);
+        let ((vllm, bucket), llama) = (engines::install_vllm()?, setup::llama()?);
         let s5cmd = setup::contender_wheels()?.join("s5cmd/bin/s5cmd");
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).context("cannot create namespaces")?;
         cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
