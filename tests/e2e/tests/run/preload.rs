@@ -383,12 +383,18 @@ fn the_next_load_follows_the_order_in_which_the_program_asked_slow() -> anyhow::
     let server = machine.site.origin().server();
     let start = |name| with_library(&machine).env("MODEL_DIR", machine.home().join(name));
     // The library does not see the first open(2), whose file has arrived.
-    let script = r#"cd "$MODEL_DIR"; while env -u LD_PRELOAD test -L *3-of*; do sleep 0.05; done; cat *3-of* *2-of* >/dev/null"#;
+    // The program stays, because the downloader's log ends with it.
+    let script = r#"
+        cd "$MODEL_DIR"
+        while env -u LD_PRELOAD test -L *3-of*; do sleep 0.05; done
+        cat *3-of* *2-of* >/dev/null
+        exec sleep 600"#;
     let stall = server.faults().add(stall_middle("*2-of*"));
     let running = start("first").command(["sh", "-c", script]).spawn()?;
     wait_for_readers(&running, 1)?;
     stall.remove();
-    running.wait()?.expect_event("order_learned", &[])?;
+    running.wait_for("order_learned")?;
+    running.terminate()?;
     machine.wait_until_idle()?;
     fs::remove_dir_all(machine.home().join("first"))?;
     let one_connection = start("second").arg("--threads=1").arg("--connections=1");
