@@ -78,6 +78,17 @@ fn wait_for_saved_bytes(model_dir: &Path, bytes: u64) -> anyhow::Result<()> {
     })
 }
 
+/// Waits until the journal of a hidden file records this many blocks, each with an entry of 24 bytes.
+fn wait_for_recorded_blocks(model_dir: &Path, blocks: u64) -> anyhow::Result<()> {
+    eventually(|| {
+        let paths = fs::read_dir(model_dir.join(".ossc/ready"))?.flatten().map(|entry| entry.path());
+        let journals = paths.filter(|path| path.extension().is_some_and(|it| it == "journal"));
+        let bytes: u64 = journals.flat_map(fs::metadata).map(|journal| journal.len()).sum();
+        ensure!(bytes >= blocks * 24, "the journals have only {bytes} bytes");
+        Ok(())
+    })
+}
+
 #[test]
 fn each_client_of_a_hub_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
     for client in [Client::Oldest, Client::Newest] {
@@ -163,11 +174,11 @@ fn a_killed_load_resumes_from_its_blocks_and_announces_only_the_rest() -> anyhow
         let faults = site.machine.site.origin().server().faults();
         let stall = faults.add(Machine::stall("*2-of*"));
         let mut running = site.begin(start.clone().arg("--in-memory"))?;
-        wait_for_saved_bytes(&model_dir, 7 * MIB)?;
+        wait_for_recorded_blocks(&model_dir, 7)?;
         site.machine.kill_all(&mut running)?;
         stall.remove();
 
-        // The kill may have preceded the record of the seventh block.
+        // Only the disk can supply these blocks.
         let _saved_blocks: Vec<_> =
             (0..6).map(|block| faults.add(Machine::stall("*1-of*").at(block * MIB))).collect();
         let ended = site.run(&start.arg(medium))?;
