@@ -179,6 +179,8 @@ while os.getppid() == parent:
     time.sleep(0.5)";
     const MEASURED: Duration = Duration::from_secs(6);
 
+    // Each port that another test opens would make the timer search all descriptors of the job.
+    super::nodes::enter_network()?;
     let machine = Machine::with_bucket()?;
     machine.install("job", &format!("#!{}\n{JOB}", python::interpreter()?.display()))?;
     let running = machine.run().arg("--ld-preload=off").command(["job"]).spawn()?;
