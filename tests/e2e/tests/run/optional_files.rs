@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use e2e::agent::{AgentCommand, exit};
+use e2e::agent::{AgentCommand, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::scratch::{FileSystem, Scratch, run};
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
@@ -66,6 +66,8 @@ impl Site {
 
     /// Runs a download with the log of the store cleared, and checks the version of the model.
     fn load(&self, download: &AgentCommand, version: &str) -> anyhow::Result<Loaded> {
+        // The server may record the end of a response after the last download has exited.
+        ensure!(self.store.server.log().wait_idle(TIMEOUT), "a response has not ended");
         self.store.server.log().clear();
         let ended = download.run()?;
         ended.expect_status(exit::OK)?;

@@ -213,7 +213,7 @@ fn the_folder_of_an_earlier_release_is_listed_used_and_removed() -> anyhow::Resu
     let legacy =
         machine.home().join(format!(".cache/ossc/models/s3--test-bucket--models--test--{hash:016x}"));
     expect(agent(&machine, &["download", &url])?.arg(&legacy), exit::OK)?;
-    machine.site.origin().server().log().clear();
+    super::partial_files::idle_log(&machine)?.clear();
     ensure!(load(&machine, machine.run().env("OSSC_CACHE_DIR", "~/new"), &[&url])? == legacy);
     expect_no_fetch(&machine)?;
     expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?;
