@@ -196,7 +196,9 @@ fn a_daemon_gets_the_line_that_traces_it() -> anyhow::Result<()> {
     let trace = |options: &[&str]| {
         let ended = Running::spawn(&mut folder.command(&[options, &DAEMONIZE].concat())?)?.finish();
         let daemon = Pid::from_raw(fs::read_to_string(folder.path("pid"))?.trim().parse()?);
-        kill(daemon, Signal::SIGKILL)?;
+
+        // `finish` has killed the process group of the trace, so the daemon may be gone already.
+        kill(daemon, Signal::SIGKILL).ok();
         eventually(|| fs::read_link(format!("/proc/{daemon}/exe")).err().context("the daemon still runs"))?;
         ended
     };
