@@ -213,7 +213,9 @@ fn packages_on_a_share_name_the_mount_slow() -> anyhow::Result<()> {
 
     // The modules also lack bytecode, which may be worth advice.
     let advice = if traced.advice().len() == 1 { &["mount"][..] } else { &["mount", "bytecode"] };
-    traced.expect("disk", &share.line("packages/module"), advice)
+
+    // No file stands out, so the summary may name a module, its missing bytecode, or the folder.
+    traced.expect("disk", &share.line("packages"), advice)
 }
 
 /// huggingface/transformers, pull request 1568.
