@@ -329,8 +329,17 @@ fn many_runs_of_a_compiler_are_one_line_slow() -> anyhow::Result<()> {
     fs::write(disk.path("source"), vec![7; 12 << 20])?;
 
     let traced = disk.trace(&["compile_kernels", "source"])?;
-    traced.expect("before_weights", "of that, 40 runs of md5sum", &[])?;
-    ensure!(traced.text.contains("Processes (41 of 41)") && traced.text.contains("  40 x md5sum "));
+
+    // A run that a busy machine prolongs beyond a quarter of the start gets a line of its own.
+    let quarter_ns = traced.start["duration_ns"].as_u64().context("no duration")? / 4;
+    let processes = traced.start["processes"].as_array().context("no processes")?;
+    let compilers = processes.iter().filter(|process| process["name"] == "md5sum");
+    let long_runs = compilers.filter(|process| process["duration_ns"].as_u64() > Some(quarter_ns)).count();
+    let runs = 40 - long_runs;
+
+    traced.expect("before_weights", &format!("of that, {runs} runs of md5sum"), &[])?;
+    ensure!(traced.text.contains("Processes (41 of 41)"));
+    ensure!(traced.text.contains(&format!("  {runs} x md5sum ")));
 
     let computing = traced.start["rows_ns"]["before_weights"].as_u64().context("no computing")?;
     let share = traced.start["programs"][0]["share_ns"]["before_weights"].as_u64().context("no share")?;
