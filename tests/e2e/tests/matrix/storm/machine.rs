@@ -12,7 +12,7 @@ use nix::mount::{MsFlags, mount};
 use oss_server::{Object, Server};
 use serde_json::json;
 
-use super::case::{Case, Entrance, Llama, Medium};
+use super::case::{Case, Entrance, Llama, Medium, Plot};
 use super::model::Model;
 use crate::matrix::cell::{SourceKind, User};
 use crate::matrix::entrance::SERVER_DONE;
@@ -115,7 +115,7 @@ impl Machine {
 
     fn run(&self, options: &[&str]) -> Command {
         let mut command = self.command("ossc-agent");
-        command.args(["run", "--block-size", BLOCK_SIZE]).args(options);
+        command.args(["run", "--block-size", BLOCK_SIZE]).args(self.connection_options()).args(options);
 
         if self.case.medium == Medium::RequestedMemory {
             command.arg("--in-memory");
@@ -135,8 +135,20 @@ impl Machine {
 
     fn download(&self, arguments: &[&str]) -> Command {
         let mut command = self.command("ossc-agent");
-        command.args(["download", "--block-size", BLOCK_SIZE]).args(arguments);
         command
+            .args(["download", "--block-size", BLOCK_SIZE])
+            .args(self.connection_options())
+            .args(arguments);
+        command
+    }
+
+    /// Keeps a start under a health check to the 8 connections that it begins with. On a busy machine the first response
+    /// is late, and ossc would open 32. They would share half of this small model, and none would complete its block.
+    fn connection_options(&self) -> &'static [&'static str] {
+        match self.case.plot {
+            Plot::HealthCheck => &["--threads", "2", "--connections", "4"],
+            Plot::RandomStops => &[],
+        }
     }
 
     /// The engine of the case without ossc.
