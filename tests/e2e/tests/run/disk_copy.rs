@@ -16,10 +16,10 @@ use e2e::page_cache::drop_cache;
 use e2e::scratch::{run, unmount};
 use e2e::{python, user};
 use nix::sys::signal::{Signal, kill};
-use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
+use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use super::in_memory::{Frozen, IN_MEMORY};
-use super::machine::{Client, Machine, SHARDS, WAY_CHOSEN, wait_for_line};
+use super::machine::{Client, Machine, SHARDS, WAY_CHOSEN, on_own_address, wait_for_line};
 use crate::MIB;
 
 /// Two such shards are enough for a measurement of the disk.
@@ -35,7 +35,7 @@ struct Site {
 
 impl Site {
     fn new(dialect: Dialect, shard_bytes: u64) -> anyhow::Result<Self> {
-        let machine = from_store(dialect, || Machine::new(Config::default(), Vec::new()))?;
+        let machine = from_store(dialect, || Machine::new(on_own_address(), Vec::new()))?;
         machine.install(
             "vllm",
             &format!("#!{}\n{}", python::interpreter()?.display(), include_str!("shards.py")),

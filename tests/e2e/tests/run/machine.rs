@@ -296,6 +296,12 @@ impl Machine {
     }
 }
 
+/// The settings of a store that can refuse connections. No other test takes the port of its address meanwhile.
+pub(super) fn on_own_address() -> Config {
+    let [_, _, high, low] = std::process::id().to_be_bytes();
+    Config { listen: ([127, 2, high, low], 0).into(), ..Config::default() }
+}
+
 /// Waits until the program has printed a line with this beginning.
 pub(super) fn wait_for_line(run: &Agent, start: &str) -> anyhow::Result<()> {
     run.output().wait_for(start, TIMEOUT, |line| line.line().starts_with(start)).map(drop)

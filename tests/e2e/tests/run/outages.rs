@@ -1,17 +1,16 @@
 //! Tests of `run` with a hub that refuses connections during the load.
 
 use std::fs;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::agent::{Agent, TIMEOUT};
 use e2e::events::Event;
 use e2e::eventually::eventually;
-use oss_server::{Config, Entry, Fault, Object, Operation, Rule};
+use oss_server::{Entry, Fault, Object, Operation, Rule};
 
 use super::lifetime::incomplete_bytes;
-use super::machine::{Machine, SHARDS, wait_for_end_of_load};
+use super::machine::{Machine, SHARDS, on_own_address, wait_for_end_of_load};
 use super::{VLLM, expect_model};
 use crate::MIB;
 
@@ -25,10 +24,7 @@ fn is_end(line: &Event) -> bool {
 
 /// Starts a load whose hub refuses connections after these bytes of the last shard, which are less than a block.
 fn start_outage(bytes: Option<u64>, options: &[&str]) -> anyhow::Result<(Machine, Agent)> {
-    // No other test takes the port of this address meanwhile.
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let listen = (Ipv4Addr::new(127, 2, high, low), 0).into();
-    let machine = Machine::with_shards(Config { listen, ..Config::default() }, &[])?;
+    let machine = Machine::with_shards(on_own_address(), &[])?;
     machine.put_object(SHARDS[1], Object::synthetic(1, 3 * MIB));
     let server = machine.site.origin().server();
     let stall = Rule::new(Fault::Stall { after: bytes, time: None }).operation(Operation::Get).key(SHARDS[1]);

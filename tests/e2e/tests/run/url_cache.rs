@@ -7,21 +7,21 @@ use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, Build, exit};
-use e2e::origin::{PREFIX, from_store};
+use e2e::origin::{PREFIX, from_store, shards};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Dialect, Object, Operation};
 use serde_json::Value;
 
-use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, wait_for_line};
+use super::machine::{Machine, WAIT_IN_SHELL, WEIGHT_BYTES, on_own_address, wait_for_line};
 
 /// Exit status of `status` without an agent.
 pub(super) const NO_AGENT: i32 = 9;
 
 /// A machine whose engine prints its model, reads the files of a folder, and waits for `WAIT_FOR`.
 fn machine() -> anyhow::Result<(Machine, String)> {
-    let machine = from_store(Dialect::S3, Machine::with_bucket)?;
+    let machine = from_store(Dialect::S3, || Machine::new(on_own_address(), shards(2, WEIGHT_BYTES)))?;
     let script = format!(
         "#!/bin/sh -e\necho \"$2\"\ntest -d \"$2\" || exit 0\ncat \"$2\"/* >/dev/null\necho read\n{WAIT_IN_SHELL}\n"
     );

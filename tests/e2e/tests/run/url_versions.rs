@@ -11,16 +11,16 @@ use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, from_store};
 use e2e::process::Process;
 use nix::sys::signal::Signal;
-use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
+use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
-use super::machine::{Machine, WAIT_IN_SHELL, WAY_CHOSEN, expect_way, wait_for_line};
+use super::machine::{Machine, WAIT_IN_SHELL, WAY_CHOSEN, expect_way, on_own_address, wait_for_line};
 use super::sudo::run_as_sudoer;
 
 const SHARDS: [&str; 2] = ["model-00001-of-00002.bin", "model-00002-of-00002.bin"];
 
 /// A machine whose engine prints its folder and the first line of each shard, and waits for `WAIT_FOR` between the two.
 fn machine() -> anyhow::Result<Machine> {
-    let machine = from_store(Dialect::S3, || Machine::new(Config::default(), Vec::new()))?;
+    let machine = from_store(Dialect::S3, || Machine::new(on_own_address(), Vec::new()))?;
     let [first, second] = SHARDS.map(|name| format!("head -n 1 \"$2\"/{name}"));
     let script = format!(
         "#!/bin/sh -e\necho \"$2\"\ntest -d \"$2\" || exit 0\ncat \"$2\"/config.json >/dev/null\n{first}\n{WAIT_IN_SHELL}\n{second}\n"
