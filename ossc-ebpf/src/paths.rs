@@ -74,7 +74,7 @@ fn enter(path: Address) -> Option<()> {
     let length =
         unsafe { generated::bpf_probe_read_user_str(copy.as_mut_ptr().cast(), PATH_LIMIT, path.cast()) };
     let length = usize::try_from(length).ok().filter(|length| (5..PATH_BYTES).contains(length));
-    let kind = length.and_then(|length| classify(path.wrapping_add(length - 1))).unwrap_or(PATH_OTHER);
+    let kind = length.and_then(|length| classify(path, length - 1)).unwrap_or(PATH_OTHER);
 
     if kind != PATH_OTHER || activity.path != BEHIND_PLACEHOLDER {
         activity.path = kind;
@@ -107,13 +107,15 @@ fn send_path(kind: u32, path: Address) {
     entry.submit(wake(now_ns()).into());
 }
 
-/// Returns the `PATH_` value of the path whose NUL is at `end`.
+/// Returns the `PATH_` value of a path that has `length` bytes before its NUL.
 #[inline(always)]
-fn classify(end: Address) -> Option<u32> {
+fn classify(path: Address, length: usize) -> Option<u32> {
+    let end = path.wrapping_add(length);
     // SAFETY: the helper checks the address itself.
     let before = |bytes| unsafe { bpf_probe_read_user::<[u8; 4]>(end.wrapping_sub(bytes).cast()) }.ok();
+    let has_slash_before = |bytes| bytes <= length && matches!(before(bytes), Some([b'/', ..]));
     // A blob's name is a SHA-256 or a SHA-1 in hexadecimal digits.
-    let is_blob_lock = || matches!(before(70), Some([b'/', ..])) || matches!(before(46), Some([b'/', ..]));
+    let is_blob_lock = || has_slash_before(70) || has_slash_before(46);
 
     let kind = match &before(4)? {
         [_, b'.', b'p', b'y'] => PATH_SOURCE,
