@@ -66,10 +66,14 @@ fn list(config: &Config) -> Option<Listing> {
 /// Whether one of these objects has a regular file that differs from the one that was loaded.
 fn has_edited_file(config: &Config, objects: Vec<Object>) -> bool {
     let model_dir = &config.files.model_dir;
-    // `missing_files` returns the objects whose files are absent or changed. A file that exists is therefore edited.
-    let not_intact = recorded::missing_files(model_dir, objects).unwrap_or_default();
-    not_intact.iter().any(|object| {
+    let has_file = |object: &Object| {
         let path = model_dir.join(&object.name);
         path.symlink_metadata().is_ok_and(|file| file.is_file())
-    })
+    };
+
+    // `missing_files` returns the objects whose files are absent or changed. The absent ones are left out before that
+    // call, because the copy of a model in memory may publish their files at any moment.
+    let present = objects.into_iter().filter(has_file).collect();
+    let changed = recorded::missing_files(model_dir, present).unwrap_or_default();
+    !changed.is_empty()
 }
