@@ -96,7 +96,14 @@ for step in os.environ["STEPS"].split():
     asleep = wall - running - runnable
     # In a step that never sleeps, steal time looks like sleep. The machine's steal time is the most that it can be.
     stolen = min(asleep, steal)
-    costs[step] = {"running": running, "asleep": asleep, "stolen": stolen, "ended": after[0], "run": after[1]}
+    costs[step] = {
+        "wall": wall,
+        "running": running,
+        "asleep": asleep,
+        "stolen": stolen,
+        "ended": after[0],
+        "run": after[1],
+    }
 print(json.dumps(costs), flush=True)
 # The interpreter's own end would take time that no step has measured.
 os._exit(0)

@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -60,9 +61,11 @@ impl Traced {
         number(&self.costs[step][clock])
     }
 
-    /// A clock of a step that never sleeps, with the step's steal time, which is computing in the trace.
-    fn computing(&self, step: &str, clock: &str) -> f64 {
-        self.cost(step, clock) + self.cost(step, "stolen")
+    /// The bounds of a step's computing time by this clock. Steal time is computing in the trace, and the program knows only
+    /// the most that it can be.
+    fn computing(&self, step: &str, clock: &str) -> RangeInclusive<f64> {
+        let running = self.cost(step, clock);
+        running..=running + self.cost(step, "stolen")
     }
 
     /// The time from the beginning of the start to the end of a step.
@@ -76,13 +79,22 @@ impl Traced {
     }
 
     fn expect(&self, what: &str, traced: f64, measured: f64) -> anyhow::Result<()> {
-        let (rows, costs) = (&self.record("start")["rows_ns"], &self.costs);
-        let is_near = measured > 10.0 * SLACK_NS && (traced - measured).abs() <= measured / 10.0 + SLACK_NS;
+        self.expect_within(what, traced, measured..=measured)
+    }
+
+    /// Compares a time of the trace with one of which the program knows only bounds.
+    fn expect_within(&self, what: &str, traced: f64, measured: RangeInclusive<f64>) -> anyhow::Result<()> {
+        let (least, most) = measured.into_inner();
+        ensure!(least > 10.0 * SLACK_NS, "{what}: {least} ns are too short for a comparison");
+
+        let allowed = 0.9 * least - SLACK_NS..=1.1 * most + SLACK_NS;
         ensure!(
-            is_near,
-            "{what}: {traced} ns in the trace, but {measured} ns in the program\n{rows}\n{costs}"
+            allowed.contains(&traced),
+            "{what}: {traced} ns in the trace, but {least} to {most} ns in the program\n{}\n{}",
+            self.record("start")["rows_ns"],
+            self.costs
         );
-        eprintln!("{what}: {:.3} s in the trace, {:.3} s in the program", traced / 1e9, measured / 1e9);
+        eprintln!("{what}: {:.3} s in the trace, {:.3} s in the program", traced / 1e9, least / 1e9);
         Ok(())
     }
 }
@@ -176,14 +188,18 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     let disk = Disk::new()?;
     let function =
         |n| format!("def f{n}(a):\n{}", "    a = [a + b * 2 for b in a if b] or {a: (1, a)}\n".repeat(20));
-    fs::write(disk.path("large.py"), (0..400).map(function).collect::<String>())?;
+    fs::write(disk.path("large.py"), (0..800).map(function).collect::<String>())?;
     // The trace also has the interpreter's start and end, which a busy machine prolongs. Long steps outweigh them.
     let traced = disk.trace(&["env", "STEP_FACTOR=4"], "module sleep touch busy")?;
-    traced.expect("before the weights", traced.row("before_weights"), traced.computing("module", "run"))?;
-    traced.expect("afterwards", traced.row("afterwards"), traced.computing("busy", "running"))?;
+    traced.expect_within(
+        "before the weights",
+        traced.row("before_weights"),
+        traced.computing("module", "run"),
+    )?;
+    traced.expect_within("afterwards", traced.row("afterwards"), traced.computing("busy", "running"))?;
     traced.expect("sleep", traced.row("sleep"), traced.cost("sleep", "asleep"))?;
     let start = traced.record("start");
-    traced.expect(
+    traced.expect_within(
         "compiling",
         number(&start["python"][0]["compiling_ns"]),
         traced.computing("module", "running"),
@@ -195,7 +211,8 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     e2e::scratch::run(compile.args(["-m", "compileall", "-q"]).arg(disk.path("large.py")))?;
     let compiled = disk.trace(&[], "module")?;
     let saved = traced.cost("module", "running") - compiled.cost("module", "running");
-    ensure!(saved > number(&start["python"][0]["compiling_ns"]) / 2.0 && !compiled.advises("bytecode"));
+    ensure!(saved > number(&start["python"][0]["compiling_ns"]) / 2.0, "bytecode has saved {saved} ns");
+    ensure!(!compiled.advises("bytecode"), "{}", compiled.record("start"));
     Ok(())
 }
 
@@ -203,9 +220,12 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
 fn a_quota_is_time_waiting_for_a_processor_slow() -> anyhow::Result<()> {
     let quota = Cgroup::with_quota()?;
     let traced = Disk::new()?.trace(&["sh", "-c", &quota.enter()], "busy")?;
-    let running = traced.computing("busy", "run");
-    traced.expect("processor", traced.row("processor"), traced.until("busy") - running)?;
-    traced.expect("computing", traced.row("before_weights"), running)?;
+    traced.expect_within("computing", traced.row("before_weights"), traced.computing("busy", "run"))?;
+
+    // Before its step, the program waits for the quota too, but also sleeps while it enters the cgroup.
+    let during_step = traced.cost("busy", "wall") - traced.computing("busy", "running").end();
+    let since_begin = traced.until("busy") - traced.cost("busy", "run");
+    traced.expect_within("processor", traced.row("processor"), during_step..=since_begin)?;
     ensure!(traced.record("start")["advice"][0]["cause"] == "processor");
     Ok(())
 }
@@ -454,7 +474,11 @@ fn a_running_process_and_a_cgroup_have_a_start_too_slow() -> anyhow::Result<()> 
         fs::write(disk.path("trace"), records)?;
         let output = std::io::read_to_string(program.child().stdout.take().context("no output")?)?;
         let traced = Traced::read(&disk.path("trace"), &output)?;
-        traced.expect(option, traced.row("sleep"), traced.cost("sleep", "asleep"))?;
+
+        // The program also sleeps until this test lets it go, and a poll notices its exit only some time later.
+        let asleep = traced.cost("sleep", "asleep");
+        let outside_of_step = number(&traced.record("start")["duration_ns"]) - traced.cost("sleep", "wall");
+        traced.expect_within(option, traced.row("sleep"), asleep..=asleep + outside_of_step)?;
         ensure!(traced.record("start")["end"] == if option == "--pid" { "exited" } else { "listens" });
     }
     Ok(())

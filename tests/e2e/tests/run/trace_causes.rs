@@ -272,17 +272,18 @@ fn the_stale_lock_of_a_build_is_named_slow() -> anyhow::Result<()> {
 #[test]
 fn a_pid_file_is_stale_only_without_its_owner_slow() -> anyhow::Result<()> {
     let disk = Disk::new()?;
-    let lock = disk.path("lock");
+    // The holder search would take the open `lock` of another test for this file in another container.
+    let lock = disk.path("pid.lock");
     let owner = std::process::id();
     fs::write(&lock, format!("{owner}\n"))?;
 
-    let held = disk.trace(&["build_once", "lock"])?;
+    let held = disk.trace(&["build_once", "pid.lock"])?;
     held.expect("lock", &format!(" {owner} release {}", lock.display()), &["lock"])?;
     held.expect_no("stale_lock")?;
 
     // A file that is older than this process was written by an earlier process with the same id.
     fs::File::open(&lock)?.set_modified(std::time::UNIX_EPOCH)?;
-    disk.trace(&["build_once", "lock"])?.expect("lock", "only if that process has exited", &["lock"])
+    disk.trace(&["build_once", "pid.lock"])?.expect("lock", "only if that process has exited", &["lock"])
 }
 
 #[test]

@@ -10,7 +10,7 @@ use e2e::python;
 use oss_server::{Config, Dialect, Object};
 
 use crate::recovery::crash_storm::{SEED_VARIABLE, env_number};
-use crate::run::machine::{Machine, SHARDS, WEIGHT_BYTES};
+use crate::run::machine::{Machine, SHARDS, WEIGHT_BYTES, on_own_address};
 use crate::run::sudo::run_as_sudoer;
 
 const PREFIX: &str = "team/Model-1.5B";
@@ -45,7 +45,7 @@ fn upload(machine: &Machine, random: &mut fastrand::Rng) {
 
 fn check(case: u64, random: &mut fastrand::Rng) -> anyhow::Result<()> {
     let machine =
-        from_store(Dialect::S3, || Machine::new(Config { public: true, ..Config::default() }, Vec::new()))?;
+        from_store(Dialect::S3, || Machine::new(Config { public: true, ..on_own_address() }, Vec::new()))?;
     machine.install(
         "vllm",
         &format!("#!{}\n{}", python::interpreter()?.display(), include_str!("streamer.py")),
