@@ -6,6 +6,7 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
 use crate::agent::TIMEOUT;
+use crate::eventually::eventually;
 use crate::sys;
 
 /// Bit of a process that has begun to exit, in the flags of its `stat` (`PF_EXITING`, linux/sched.h).
@@ -41,6 +43,28 @@ pub fn kill_together(pids: &[Pid]) -> anyhow::Result<()> {
         ensure!(wait_for_exit(handle, PollTimeout::try_from(TIMEOUT)?)?, "one of {pids:?} has not ended");
     }
     Ok(())
+}
+
+/// The helper processes of `ossc-agent run` that have this home directory, and whose role begins with `role`.
+pub fn run_helpers(home: &Path, role: &str) -> anyhow::Result<Vec<Pid>> {
+    let marks = [format!("OSSC_RUN_ROLE={role}"), format!("HOME={}\0", home.display())];
+    let is_marked = |pid: &i32| {
+        let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        marks.iter().all(|mark| String::from_utf8_lossy(&environment).contains(mark))
+    };
+    let pids =
+        std::fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(pids.filter(is_marked).map(Pid::from_raw).collect())
+}
+
+/// Waits until all these helpers have exited. A helper may close its log before it has finished with the model.
+pub fn wait_for_run_helpers(home: &Path) -> anyhow::Result<()> {
+    eventually(|| {
+        let left = run_helpers(home, "")?;
+        ensure!(left.is_empty(), "processes are left: {left:?}");
+        Ok(())
+    })?;
+    wait_for_exiting()
 }
 
 /// Waits for the ossc processes that are exiting. They have lost their command line and environment, but may still hold
@@ -177,7 +201,6 @@ impl Drop for Process {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::eventually::eventually;
 
     #[test]
     fn process_wait_times_out_at_its_deadline() {

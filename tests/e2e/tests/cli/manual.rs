@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use e2e::agent::Build;
 use e2e::origin::{ModelFile, Origin, REPOSITORY, from_store};
+use e2e::process::wait_for_run_helpers;
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::{python, user};
 use oss_server::{Config, Dialect};
@@ -144,6 +145,7 @@ impl Machine {
         let log = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success() && !log.contains("alone"), "{}: {log}", output.status);
         if line.starts_with("ossc-agent run") {
+            wait_for_run_helpers(&self.home())?;
             let read = self.home().join("read");
             for (file, target) in self.hub.files().iter().zip(self.hub.targets(&read)) {
                 target.verify_file(file.size)?;

@@ -11,7 +11,7 @@ use e2e::agent::{ALL_COMPLETE, Agent, AgentCommand, TIMEOUT};
 use e2e::events::Event;
 use e2e::eventually::eventually;
 use e2e::origin::{ModelFile, from_store, shards};
-use e2e::process::{kill_together, wait_for_exiting};
+use e2e::process::{kill_together, run_helpers, wait_for_exiting, wait_for_run_helpers};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::test_node::TestNode;
 use e2e::{python, user};
@@ -219,14 +219,7 @@ impl Machine {
 
     /// The processes of the agent's program on this machine whose role begins with `role`.
     pub(super) fn processes(&self, role: &str) -> anyhow::Result<Vec<Pid>> {
-        let marks = [format!("OSSC_RUN_ROLE={role}"), format!("HOME={}\0", self.home().display())];
-        let is_marked = |pid: &i32| {
-            let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            marks.iter().all(|mark| String::from_utf8_lossy(&environment).contains(mark))
-        };
-        let pids =
-            fs::read_dir("/proc")?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        Ok(pids.filter(is_marked).map(Pid::from_raw).collect())
+        run_helpers(&self.home(), role)
     }
 
     /// The agent of `run --sudo`. Its keeper has the same role.
@@ -287,12 +280,7 @@ impl Machine {
 
     /// Waits until `run` has left no process.
     pub(super) fn wait_until_idle(&self) -> anyhow::Result<()> {
-        eventually(|| {
-            let left = self.processes("")?;
-            ensure!(left.is_empty(), "processes are left: {left:?}");
-            Ok(())
-        })?;
-        wait_for_exiting()
+        wait_for_run_helpers(&self.home())
     }
 }
 

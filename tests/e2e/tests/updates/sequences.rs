@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use e2e::agent::{Agent, AgentCommand, AgentOutput, TIMEOUT, exit};
 use e2e::origin::PREFIX;
+use e2e::process::wait_for_run_helpers;
 use e2e::scratch::{FileSystem, run, unmount};
 use e2e::user;
 use nix::sys::signal::Signal;
@@ -517,6 +518,10 @@ impl Sequence<'_> {
             _ => {}
         }
         let ended: Vec<_> = running.into_iter().map(Agent::wait).collect::<Result<_, _>>()?;
+        if way == Way::Preload {
+            // The downloader outlives its program.
+            wait_for_run_helpers(self.site.node.state_dir())?;
+        }
         faults.clear();
         drop(fault);
         if way.has_gate() {
