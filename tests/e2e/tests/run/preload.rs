@@ -260,7 +260,12 @@ fn the_caller_of_a_start_script_does_not_wait_for_the_download() -> anyhow::Resu
     ensure!(output == std::path::Path::new("/dev/null"), "the downloader keeps {}", output.display());
     stall.remove();
     machine.wait_until_idle()?;
-    let count = fs::read_to_string(machine.home().join("count"))?;
+    // The downloader does not wait for the reader of its last file.
+    let count = eventually(|| {
+        let count = fs::read_to_string(machine.home().join("count"))?;
+        ensure!(count.ends_with('\n'), "the reader has not ended");
+        Ok(count)
+    })?;
     ensure!(count.trim() == (2 * WEIGHT_BYTES).to_string(), "{count}");
     Ok(())
 }
