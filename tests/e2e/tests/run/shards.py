@@ -24,3 +24,5 @@ for shard in shards:
     mapped = mmap.mmap(shard.fileno(), 0, prot=mmap.PROT_READ)
     place = "memory" if os.fstat(shard.fileno()).st_nlink == 0 else "disk"
     print(mapped.readline().decode().strip(), zlib.crc32(mapped), place, flush=True)
+# A load ends with its program, and makes no copy if any file is still missing then.
+(folder / "config.json").read_bytes()

@@ -33,6 +33,11 @@ fn machine_with_engine() -> anyhow::Result<Machine> {
     Ok(machine)
 }
 
+/// Leaves the whole model on the disk. The engine does not read the configuration, and a load ends with its tree.
+fn load_first_version(machine: &Machine) -> anyhow::Result<()> {
+    expect_output(&shell(machine, &format!("engine; {AWAIT_COPY}"))?, &lines(&[OLD])).map(drop)
+}
+
 fn lines(sizes: &[u64]) -> String {
     Vec::from_iter(sizes.iter().map(u64::to_string)).join("\n")
 }
@@ -144,7 +149,7 @@ fn a_server_that_has_read_only_its_configuration_keeps_the_version_for_its_worke
 #[test]
 fn a_look_updates_nothing_and_sends_no_request() -> anyhow::Result<()> {
     let machine = machine_with_engine()?;
-    expect_output(&shell(&machine, "engine")?, &lines(&[OLD]))?;
+    load_first_version(&machine)?;
     put(&machine, SECOND, Object::synthetic(9, NEW));
     let before = listings(&machine);
 
@@ -161,7 +166,7 @@ fn a_look_updates_nothing_and_sends_no_request() -> anyhow::Result<()> {
 #[test]
 fn a_look_finds_a_file_that_only_the_new_version_has() -> anyhow::Result<()> {
     let machine = machine_with_engine()?;
-    expect_output(&shell(&machine, "engine")?, &lines(&[OLD]))?;
+    load_first_version(&machine)?;
     put(&machine, "added.json", Object::bytes("{}"));
 
     expect_output(&shell(&machine, "test -f $MODEL_DIR/added.json && echo found")?, "found").map(drop)
@@ -210,7 +215,7 @@ fn the_server_of_another_model_in_the_directory_keeps_no_version_of_this_one() -
 #[test]
 fn a_listing_by_root_leaves_the_update_to_the_user_of_the_engine() -> anyhow::Result<()> {
     let machine = machine_with_engine()?;
-    expect_output(&shell(&machine, "engine")?, &lines(&[OLD]))?;
+    load_first_version(&machine)?;
     upload(&machine);
 
     let before = listings(&machine);
@@ -270,7 +275,7 @@ fn each_engine_of_a_shell_gets_the_files_of_its_own_patterns() -> anyhow::Result
 #[test]
 fn a_restarted_engine_brings_its_own_settings() -> anyhow::Result<()> {
     let machine = machine_with_engine()?;
-    expect_output(&shell(&machine, "engine")?, &lines(&[OLD]))?;
+    load_first_version(&machine)?;
 
     // The first start has a key that the store rejects, as after its expiry. Its look needs no request.
     let script =
