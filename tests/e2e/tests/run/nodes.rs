@@ -348,11 +348,17 @@ fn root_needs_only_the_key_and_keeps_it_from_the_engine() -> anyhow::Result<()> 
 #[test]
 fn the_workers_of_ray_wait_for_files_after_ray_start_has_ended() -> anyhow::Result<()> {
     let machine = machine()?;
-    // As Ray does, it leaves a raylet without its own descriptors.
+    // As Ray does, it leaves a raylet without its own descriptors, and exits when that runs. /proc shows no environment
+    // of a process that is inside execve(2).
+    let ray = r#"#!/bin/bash
+for fd in {3..20}; do eval "exec $fd>&-"; done
+raylet &
+until test -e ~/started; do sleep 0.02; done"#;
     let raylet = r#"#!/bin/sh
+touch ~/started
 echo "read $(cat "$MODEL_DIR"/*.bin | md5sum)"; until test -e ~/end; do sleep 0.02; done"#;
     machine.install("raylet", raylet)?;
-    machine.install("ray", "#!/bin/bash\nfor fd in {3..20}; do eval \"exec $fd>&-\"; done\nraylet &")?;
+    machine.install("ray", ray)?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let start = machine.run().arg("--no-warm").arg("--log-level=debug");
     let mut ray = start.clone().command(["ray", "start", "--head"]).spawn()?;

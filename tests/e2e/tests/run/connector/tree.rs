@@ -99,12 +99,15 @@ fn a_model_in_memory_stays_for_a_process_that_outlives_all_others() -> anyhow::R
     fill_disk(&machine)?;
     // The worker has no descriptor of its ancestors, and waits longer than a coordinator takes to see their end.
     let worker = format!(
-        "while test -e /proc/$0/exe; do sleep 0.02; done; sleep 1; {} && echo read",
+        "touch started; while test -e /proc/$0/exe; do sleep 0.02; done; sleep 1; {} && echo read",
         reader(&machine, "read")
     );
+    // Its parent stays until it runs, because /proc shows no environment of a process that is inside execve(2).
     let script = format!(
-        r#"{}; exec $PYTHON -c 'import os, subprocess
-subprocess.Popen(["sh", "-c", "{worker}", str(os.getpid())])'"#,
+        r#"{}; exec $PYTHON -c 'import os, subprocess, time
+subprocess.Popen(["sh", "-c", "{worker}", str(os.getpid())])
+while not os.path.exists("started"):
+    time.sleep(0.01)'"#,
         reader(&machine, "read")
     );
     expect_output(&shell(&machine, &script)?, "read")?;
