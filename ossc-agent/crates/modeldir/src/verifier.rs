@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
@@ -94,7 +95,7 @@ pub(super) fn compute(
         let mut found = work();
         for other in other_threads {
             // A thread that panicked has not read all its ranges, so the panic is propagated.
-            found.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+            found.extend(other.join().unwrap_or_else(|panic| resume_unwind(panic)));
         }
         found
     });
@@ -195,32 +196,37 @@ pub(super) fn hash_files<T: Sync>(files: &[T], hash: impl Fn(&T) -> u64 + Sync) 
             for file in files.by_ref().take(limit.saturating_sub(running)) {
                 let sender = sender.clone();
                 running += 1;
+                // A panic is sent too, because the loop waits for a result of each thread.
                 scope.spawn(move || {
-                    let started = Instant::now();
-                    let bottleneck = if hash(file) < MIN_MEASURED_FILE {
-                        Bottleneck::Unknown
-                    // This thread is new, so all its CPU time went into this file. If that is more than half of the
-                    // elapsed time, the CPU was the limit.
-                    } else if cpu_time() * 2 > started.elapsed() {
-                        Bottleneck::Cpu
-                    } else {
-                        Bottleneck::Disk
-                    };
-                    sender.send(bottleneck)
+                    sender.send(catch_unwind(AssertUnwindSafe(|| bottleneck_of(|| hash(file)))))
                 });
             }
             if running == 0 {
                 return;
             }
             match results.recv() {
-                Ok(Bottleneck::Cpu) => limit = MAX_FILES.min(limit * 2),
-                Ok(Bottleneck::Disk) => limit = limit.div_ceil(2),
-                Ok(Bottleneck::Unknown) => {}
+                Ok(Ok(Bottleneck::Cpu)) => limit = MAX_FILES.min(limit * 2),
+                Ok(Ok(Bottleneck::Disk)) => limit = limit.div_ceil(2),
+                Ok(Ok(Bottleneck::Unknown)) => {}
+                Ok(Err(panic)) => resume_unwind(panic),
                 Err(_) => return,
             }
             running -= 1;
         }
     });
+}
+
+/// Calls `hash`, which returns the size of its file. The calling thread must be new, so that all its CPU time goes
+/// into this file.
+fn bottleneck_of(hash: impl FnOnce() -> u64) -> Bottleneck {
+    let started = Instant::now();
+    if hash() < MIN_MEASURED_FILE {
+        Bottleneck::Unknown
+    } else if cpu_time() * 2 > started.elapsed() {
+        Bottleneck::Cpu
+    } else {
+        Bottleneck::Disk
+    }
 }
 
 /// The CPU time of this thread.
@@ -236,6 +242,15 @@ mod tests {
 
     use super::*;
     use ossc_base::Algorithm;
+
+    #[test]
+    #[should_panic(expected = "the second file")]
+    fn a_panic_in_a_hash_reaches_the_caller() {
+        hash_files(&[1, 2, 3], |file| {
+            assert_ne!(*file, 2, "the second file");
+            0
+        });
+    }
 
     #[test]
     fn parts_that_begin_inside_blocks_are_hashed_by_several_tasks() {
