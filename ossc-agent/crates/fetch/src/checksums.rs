@@ -39,10 +39,10 @@ pub(super) struct Checksums {
     requests: Semaphore,
     /// The digest that was found at each file's latest mismatch.
     mismatches: Lock<HashMap<FileId, Digest>>,
-    /// Files whose MD5 differs from their ETag. They wait until other files show whether this store's ETags are MD5s.
-    pub(super) undecided: Lock<HashSet<FileId>>,
-    /// Files in which a block could not be fetched. They may never become full, so the files in `undecided` do not
-    /// wait for them.
+    /// Files that were fetched again in order to find out whether this store's ETags are MD5s.
+    pub(super) probes: Lock<HashSet<FileId>>,
+    /// Files in which a block could not be fetched. They may never become full, so no other file waits for what they
+    /// would show about the ETags.
     pub(super) unavailable: Lock<HashSet<FileId>>,
     /// Full files that are members of a tar archive, and wait until the digest of the whole archive is verified.
     pub(super) in_archives: Lock<HashSet<FileId>>,
@@ -55,7 +55,7 @@ impl Checksums {
             states,
             requests: Semaphore::new(MAX_REQUESTS),
             mismatches: Lock::default(),
-            undecided: Lock::default(),
+            probes: Lock::default(),
             unavailable: Lock::default(),
             in_archives: Lock::default(),
         }

@@ -4,6 +4,9 @@
 //! and its MD5 still differs from the ETag. There are two explanations: the network path or the store's disk corrupts
 //! the file each time, or the store's ETags are not MD5s. The model's other files from the same store show which is
 //! true. If the MD5 of any other file matches its ETag, the ETags are MD5s, and the first file is corrupt.
+//!
+//! Until that is known, only one file with each kind of ETag is fetched a second time. It is called the *probe*. Other
+//! files that differ from their ETags wait for its result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +19,7 @@ use ossc_modeldir::File;
 /// Number of other files that are checked as a sample, the smallest first. If their MD5s all differ from their ETags
 /// too, the ETags are taken not to be MD5s.
 const SAMPLE_FILES: usize = 3;
-/// How often the sampled files are checked while they load.
+/// How often the probe and the sampled files are checked while they load.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The files whose ETags were made in the same way as the ETag of `file`, including `file` itself.
@@ -27,29 +30,57 @@ fn files_with_similar_etag<'a>(
     shared.model.files().iter().filter(|other| other.object().has_etag_like(file.object()))
 }
 
-/// Whether a file with the same kind of ETag as `file` is waiting in [`decide`]. If so, `file` should wait for that
-/// answer too, instead of being fetched a second time.
-pub(super) fn is_undecided(shared: &FetchContext, file: &File) -> bool {
-    shared.checksums.undecided.with(|undecided| {
-        undecided
-            .iter()
-            .filter_map(|id| shared.model.file(*id))
-            .any(|other| other.object().has_etag_like(file.object()))
-    })
+/// What the first mismatch between the MD5 of a file and its ETag means.
+pub(super) enum Verdict {
+    /// The ETags are MD5s, so the file is wrong.
+    Wrong,
+    /// The ETags are not MD5s, and are no longer compared.
+    NoMd5,
+    /// Nothing is known yet. The file is now the probe, and the caller must fetch it again.
+    Probe,
 }
 
-/// Waits until other files show whether the ETag of `file` is an MD5, and returns the answer. If it is not an MD5, no
-/// ETag of this kind is compared again.
+/// Judges the first mismatch of a file. While another file is the probe, waits for its result.
+pub(super) async fn judge_first_mismatch(shared: &FetchContext, file: &File) -> Verdict {
+    let similar: Vec<_> = files_with_similar_etag(shared, file).collect();
+    loop {
+        let states = shared.queue.file_states();
+        let verdict = shared.checksums.probes.with(|probes| {
+            // Look for the probe first. It stops loading only after its result can be seen below.
+            let has_probe = similar
+                .iter()
+                .any(|other| probes.contains(&other.id()) && is_loading(shared, other, &states));
+
+            if file.md5().is_none() {
+                Some(Verdict::NoMd5)
+            } else if similar.iter().any(|other| other.has_matched_md5()) {
+                Some(Verdict::Wrong)
+            } else if has_probe {
+                None
+            } else {
+                probes.insert(file.id());
+                Some(Verdict::Probe)
+            }
+        });
+
+        match verdict {
+            Some(verdict) => return verdict,
+            None => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+/// Waits until other files show whether the ETag of `file`, which has arrived twice with the same bytes, is an MD5.
+/// Returns the answer. If it is not an MD5, no ETag of this kind is compared again.
 pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
     let mut others: Vec<_> = files_with_similar_etag(shared, file)
         .filter(|other| other.id() != file.id() && other.size() > 0)
         .collect();
     others.sort_by_key(|other| other.size());
-    shared.checksums.undecided.with(|undecided| undecided.insert(file.id()));
 
     // The sampled files whose download was already requested.
     let mut planned = Vec::new();
-    let is_md5 = loop {
+    loop {
         let states = shared.queue.file_states();
         let sample =
             others.iter().filter(|other| can_serve_as_sample(shared, other, &states)).take(SAMPLE_FILES);
@@ -58,11 +89,11 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
         // Check for a match only after taking the sample. A file that matches becomes complete and leaves the sample.
         // In the opposite order, such a match could be missed, and the sample would seem to contain only mismatches.
         if others.iter().any(|other| other.has_matched_md5()) {
-            break true;
+            return true;
         }
         if loading.is_empty() {
             ignore_all(shared, file);
-            break false;
+            return false;
         }
 
         for other in loading {
@@ -72,10 +103,7 @@ pub(super) async fn decide(shared: &FetchContext, file: &File) -> bool {
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    };
-
-    shared.checksums.undecided.with(|undecided| undecided.remove(&file.id()));
-    is_md5
+    }
 }
 
 /// Whether a file can show if ETags are MD5s. It must still be loading, and have an expected MD5 or be able to
@@ -85,8 +113,12 @@ fn can_serve_as_sample(shared: &FetchContext, file: &File, states: &[FileState])
         Some(md5) => md5.certainty() != Certainty::Guessed || !shared.checksums.has_mismatched(file.id()),
         None => !shared.checksums.is_answered(file),
     };
-    may_have_md5
-        && !file.is_complete()
+    may_have_md5 && is_loading(shared, file, states)
+}
+
+/// Whether a file is incomplete, and can be expected to become full.
+fn is_loading(shared: &FetchContext, file: &File, states: &[FileState]) -> bool {
+    !file.is_complete()
         && matches!(states.get(file.id().index()), Some(FileState::Loading))
         && !shared.checksums.unavailable.with(|files| files.contains(&file.id()))
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::task::spawn_blocking;
 
-use super::md5_etags;
+use super::md5_etags::{self, Verdict};
 use crate::context::FetchContext;
 use crate::error::{BoxError, Cause, FetchError};
 use crate::progress::Event;
@@ -81,38 +81,73 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
     let is_first_mismatch = earlier.is_none();
     let is_same_as_before = earlier.as_ref() == Some(&found);
 
-    // If two downloads give the same bytes, the expected checksum may be wrong, and not the file. There are two such
-    // cases:
+    // In two cases, the expected checksum may be wrong, and not the file. A second download then shows more.
     //
-    // - The store does not report the sizes of the parts of a multipart upload, so they were guessed.
-    // - The ETag was taken for an MD5, but may be something else. Other files of the store must show which is true.
-    //   If another file is already waiting for that answer, this file waits too, even after only one download.
-    if expected.certainty() == Certainty::Guessed {
-        if is_same_as_before {
-            md5_etags::ignore_guess(file);
-            return false;
-        }
-    } else if found.algorithm() == Algorithm::Md5
-        // Azure reports the MD5 in a separate property, so its MD5 is never in doubt. The length check excludes
-        // Azure, whose ETags are short. An ETag that holds an MD5 has 32 digits plus its quotes.
-        && file.object().etag.as_str().len() > 32
-        && (is_same_as_before || (is_first_mismatch && md5_etags::is_undecided(shared, file)))
-    {
-        let shared = Arc::clone(shared);
-        let file = Arc::clone(file);
-        tokio::task::spawn_local(async move {
-            let is_etag_md5 = md5_etags::decide(&shared, &file).await;
-            if is_etag_md5 {
-                refetch_or_fail(&shared, &file, expected, found, is_first_mismatch);
-            } else {
-                shared.queue.retry_finalize(id);
-            }
-        });
+    // The first case: the store does not report the sizes of the parts of a multipart upload, so they were guessed.
+    let is_guessed = expected.certainty() == Certainty::Guessed;
+    if is_guessed && is_first_mismatch {
+        refetch_in_doubt(shared, file, &expected, &found);
+        return true;
+    }
+    if is_guessed && is_same_as_before {
+        md5_etags::ignore_guess(file);
+        return false;
+    }
+
+    // The second case: the ETag was taken for an MD5, but may be something else. Azure reports the MD5 in a separate
+    // property, so its MD5 is never in doubt. The length check excludes Azure, whose ETags are short. An ETag that
+    // holds an MD5 has 32 digits plus its quotes.
+    let is_etag = found.algorithm() == Algorithm::Md5 && file.object().etag.as_str().len() > 32;
+    if is_etag && (is_first_mismatch || is_same_as_before) {
+        let on_mismatch =
+            on_etag_mismatch(Arc::clone(shared), Arc::clone(file), expected, found, is_first_mismatch);
+        tokio::task::spawn_local(on_mismatch);
         return true;
     }
 
     refetch_or_fail(shared, file, expected, found, is_first_mismatch);
     true
+}
+
+/// Handles a file whose MD5 is not its ETag, either for the first time, or twice with the same bytes.
+async fn on_etag_mismatch(
+    shared: Arc<FetchContext>,
+    file: Arc<File>,
+    expected: Digest,
+    found: Digest,
+    is_first: bool,
+) {
+    let verdict = if is_first {
+        md5_etags::judge_first_mismatch(&shared, &file).await
+    } else if md5_etags::decide(&shared, &file).await {
+        Verdict::Wrong
+    } else {
+        Verdict::NoMd5
+    };
+
+    match verdict {
+        Verdict::Wrong => refetch_or_fail(&shared, &file, expected, found, is_first),
+        Verdict::NoMd5 => shared.queue.retry_finalize(file.id()),
+        Verdict::Probe => {
+            refetch_in_doubt(&shared, &file, &expected, &found);
+            // Other files may wait for the probe, so it is fetched even if no reader asks for it.
+            shared.queue.plan(file.id(), file.range());
+        }
+    }
+}
+
+/// Fetches a file again after a mismatch that does not prove the file wrong.
+fn refetch_in_doubt(shared: &FetchContext, file: &File, expected: &Digest, found: &Digest) {
+    file.invalidate();
+    refetch(shared, file);
+
+    tracing::warn!(
+        event = "checksum_mismatched",
+        object = file.object().key,
+        expected_digest = %expected,
+        found_digest = %found,
+        "the MD5 is not the ETag; fetching the whole file again, to see whether the file is wrong or the ETag is no MD5"
+    );
 }
 
 /// Fetches a file again after its first mismatch, and fails the file after its second mismatch.
