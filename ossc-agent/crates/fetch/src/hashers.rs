@@ -2,18 +2,21 @@
 //!
 //! The threads hash the blocks of each file as the blocks become ready, while their bytes are still in the page
 //! cache. They run at a lower priority than the connections and the processes that read the model. Several threads
-//! hash one file if the kind of digest allows it. The crate `modeldir` implements the digests. A CRC-64 needs none of
-//! these threads, because it is calculated while the bytes are received.
+//! hash one file if the kind of digest allows it, and one thread calculates several MD5s at once (`hash_queue`). The
+//! crate `modeldir` implements the digests. A CRC-64 needs none of these threads, because it is calculated while the
+//! bytes are received.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-use ossc_base::{Digest, FileId, lock};
-use ossc_modeldir::{Error, File, Hasher};
+use super::hash_queue::{Choice, Entry, HashQueue, Kind};
+use ossc_base::{Algorithm, Digest, FileId, lock};
+use ossc_modeldir::{Error, File, HashTask, Hasher};
 use ossc_origin::Archive;
 use ossc_sys::{privileges, process};
 
@@ -22,27 +25,35 @@ pub(super) struct Hashers {
     /// A Tokio runtime that is used only for its pool of blocking threads. It is an `Option` so that `drop` can take
     /// it.
     pool: Option<Runtime>,
-    threads: usize,
     state: Arc<State>,
 }
 
-#[derive(Default)]
 struct State {
-    /// Files that are being hashed, or wait for a thread.
-    jobs: Mutex<HashMap<FileId, Job>>,
+    work: Mutex<Work>,
     hashed_blocks: AtomicU64,
     is_stopped: AtomicBool,
 }
 
+/// What the threads have to do.
+struct Work {
+    /// Files that are being hashed, or wait for a thread.
+    jobs: HashMap<FileId, Job>,
+    /// Files with new blocks, which a thread must ask for their tasks.
+    changed: VecDeque<Arc<File>>,
+    queue: HashQueue<HashTask>,
+    /// Number of further threads that may start.
+    idle_threads: usize,
+}
+
 /// The hashing of one file.
-#[derive(Default)]
 struct Job {
-    /// Number of threads that work on the file, or are about to.
-    threads: usize,
-    /// The first error of one of these threads.
+    file: Arc<File>,
+    /// Number of the file's tasks that are queued or running. Asking the file for its tasks counts as one.
+    tasks: usize,
+    /// Whether the file is in [`Work::changed`].
+    is_changed: bool,
+    /// The first error of a task since `waiter` was set.
     error: Option<Error>,
-    /// Whether a block has become ready since a thread last checked.
-    has_new_blocks: bool,
     /// Receives the result on behalf of the task that finalizes the file.
     waiter: Option<oneshot::Sender<Result<(), Error>>>,
 }
@@ -56,34 +67,44 @@ impl Hashers {
 
         let mut pool = Builder::new_current_thread();
         pool.max_blocking_threads(threads).thread_name("ossc-hash").on_thread_start(on_start);
-        Ok(Self { pool: Some(pool.build()?), threads, state: Arc::default() })
+
+        let work = Work {
+            jobs: HashMap::new(),
+            changed: VecDeque::new(),
+            queue: HashQueue::new(threads),
+            idle_threads: threads,
+        };
+        let state = State {
+            work: Mutex::new(work),
+            hashed_blocks: AtomicU64::new(0),
+            is_stopped: AtomicBool::new(false),
+        };
+        Ok(Self { pool: Some(pool.build()?), state: Arc::new(state) })
     }
 
-    /// Starts threads that hash the ready blocks of a file, as far as its kind of digest allows.
+    /// Has the ready blocks of a file hashed, as far as its kind of digest allows.
     ///
     /// The task that finalizes the file passes a `waiter`, which receives the result when the hashing is done.
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
         let Some(pool) = &self.pool else { return };
-        let max_threads = if file.hashes_in_parallel() { self.threads } else { 1 };
 
-        let mut jobs = lock(&self.state.jobs);
-        let job = jobs.entry(file.id()).or_default();
-        // Without a waiter, the call reports one new block, which needs at most one more thread. With a waiter, all
-        // blocks have arrived, so all available threads are added.
-        let available_threads = max_threads.saturating_sub(job.threads);
-        let added_threads = if waiter.is_some() { available_threads } else { available_threads.min(1) };
-        // Tell the running threads, if any, to check for ready blocks once more before they exit.
-        job.has_new_blocks = job.threads > 0;
-        job.threads += added_threads;
+        let mut work = lock(&self.state.work);
+        let new_job =
+            || Job { file: Arc::clone(file), tasks: 0, is_changed: false, error: None, waiter: None };
+        let job = work.jobs.entry(file.id()).or_insert_with(new_job);
         if waiter.is_some() {
             job.waiter = waiter;
         }
-        drop(jobs);
+        if !job.is_changed {
+            job.is_changed = true;
+            job.tasks += 1;
+            work.changed.push_back(Arc::clone(file));
+        }
 
-        for _ in 0..added_threads {
-            let state = Arc::clone(&self.state);
-            let file = Arc::clone(file);
-            pool.spawn_blocking(move || state.run(&file));
+        let has_thread = work.reserve_thread();
+        drop(work);
+        if has_thread {
+            self.state.spawn(pool.handle());
         }
     }
 
@@ -110,10 +131,16 @@ impl Hashers {
 
     /// Whether all blocks of a file have arrived, and a task waits only for its digest.
     pub(super) fn is_awaited(&self, file: FileId) -> bool {
-        lock(&self.state.jobs).get(&file).is_some_and(|job| job.waiter.is_some())
+        lock(&self.state.work).is_awaited(file)
     }
 
-    /// Number of blocks that were hashed.
+    /// The algorithm of an awaited digest that only one thread can calculate, if there is such a digest.
+    pub(super) fn awaited_undivided_digest(&self) -> Option<Algorithm> {
+        let work = lock(&self.state.work);
+        work.jobs.values().filter(|job| job.waiter.is_some()).find_map(|job| job.file.undivided_digest())
+    }
+
+    /// A number that grows while blocks are hashed.
     pub(super) fn hashed_blocks(&self) -> u64 {
         self.state.hashed_blocks.load(Ordering::Relaxed)
     }
@@ -155,36 +182,126 @@ impl State {
         Ok(Some(hasher.finish()))
     }
 
-    /// Hashes the ready blocks of a file until none is left. The last thread to finish notifies the waiter.
-    fn run(&self, file: &File) {
+    /// Starts a thread that [`Work::reserve_thread`] has granted.
+    fn spawn(self: &Arc<Self>, pool: &Handle) {
+        let state = Arc::clone(self);
+        pool.spawn_blocking(move || state.run());
+    }
+
+    /// Collects tasks and runs them, until none should run now.
+    fn run(self: &Arc<Self>) {
+        let mut buffer = Vec::new();
+        let mut work = lock(&self.work);
+
         while !self.is_stopped.load(Ordering::Relaxed) {
-            // `Ok(true)` means that a block was hashed, and `Ok(false)` that there was no block to hash.
-            let outcome = file.hash_next_block();
-            if matches!(outcome, Ok(true)) {
-                self.hashed_blocks.fetch_add(1, Ordering::Relaxed);
+            if let Some(file) = work.next_changed() {
+                // The file may have to wait for a write, and the connections must not wait for the lock meanwhile.
+                drop(work);
+                let tasks = file.take_hash_tasks();
+
+                work = lock(&self.work);
+                work.add_tasks(file.id(), tasks);
                 continue;
             }
 
-            let mut jobs = lock(&self.jobs);
-            let Some(job) = jobs.get_mut(&file.id()) else { return };
-            if outcome.is_ok() && job.has_new_blocks {
-                job.has_new_blocks = false;
-                continue;
+            let Some(choice) = work.choose() else { break };
+            let batch = work.queue.take(choice);
+            let needs_thread = work.choose().is_some() && work.reserve_thread();
+            drop(work);
+            if needs_thread {
+                self.spawn(&Handle::current());
             }
 
-            if job.error.is_none() {
-                job.error = outcome.err();
+            let count = batch.len();
+            let Outcome { resumed, ended } = run_batch(batch, &mut buffer);
+            self.hashed_blocks.fetch_add(1, Ordering::Relaxed);
+
+            work = lock(&self.work);
+            work.queue.end(choice, count, resumed);
+            for (file, error) in ended {
+                work.end_task(file, error);
             }
-            job.threads -= 1;
-            // The last thread removes the job. If there is no waiter, an error is ignored, because the next ready
-            // block starts a thread that tries again.
-            if job.threads == 0
-                && let Some(Job { waiter: Some(waiter), error, .. }) = jobs.remove(&file.id())
-            {
-                // The receiver is gone if its task was aborted.
-                waiter.send(error.map_or(Ok(()), Err)).ok();
-            }
-            return;
+        }
+        work.idle_threads += 1;
+    }
+}
+
+/// What has become of the tasks of a batch.
+#[derive(Default)]
+struct Outcome {
+    /// The tasks that can run again.
+    resumed: Vec<Entry<HashTask>>,
+    /// The file and the error of each other task.
+    ended: Vec<(FileId, Option<Error>)>,
+}
+
+/// Hashes up to one block for each task.
+fn run_batch(mut batch: Vec<Entry<HashTask>>, buffer: &mut Vec<u8>) -> Outcome {
+    let mut tasks: Vec<_> = batch.iter_mut().map(|entry| &mut entry.task).collect();
+    HashTask::run_all(&mut tasks, buffer);
+
+    let mut outcome = Outcome::default();
+    for Entry { task, kind, since } in batch {
+        let file = task.file();
+        match task.resume() {
+            Ok(Some(task)) => outcome.resumed.push(Entry { task, kind, since }),
+            Ok(None) => outcome.ended.push((file, None)),
+            Err(error) => outcome.ended.push((file, Some(error))),
+        }
+    }
+    outcome
+}
+
+impl Work {
+    fn is_awaited(&self, file: FileId) -> bool {
+        self.jobs.get(&file).is_some_and(|job| job.waiter.is_some())
+    }
+
+    fn choose(&self) -> Option<Choice> {
+        self.queue.choose(Instant::now(), |task| self.is_awaited(task.file()))
+    }
+
+    /// Returns whether another thread may start. If so, the caller must start it.
+    fn reserve_thread(&mut self) -> bool {
+        let is_available = self.idle_threads > 0;
+        self.idle_threads -= usize::from(is_available);
+        is_available
+    }
+
+    /// The next file to ask for its tasks. The caller must pass them to [`Self::add_tasks`].
+    fn next_changed(&mut self) -> Option<Arc<File>> {
+        let file = self.changed.pop_front()?;
+        self.jobs.get_mut(&file.id())?.is_changed = false;
+        Some(file)
+    }
+
+    fn add_tasks(&mut self, file: FileId, tasks: Vec<HashTask>) {
+        if let Some(job) = self.jobs.get_mut(&file) {
+            job.tasks += tasks.len();
+        }
+
+        let since = Instant::now();
+        for task in tasks {
+            let kind = Kind::of(task.expected(), task.missing_bytes());
+            self.queue.push(Entry { task, kind, since });
+        }
+        self.end_task(file, None);
+    }
+
+    /// Records the end of a task. The last task of a file removes its job, and notifies the waiter.
+    fn end_task(&mut self, file: FileId, error: Option<Error>) {
+        let Some(job) = self.jobs.get_mut(&file) else { return };
+        // Without a waiter, an error is ignored, because the next ready block leads to another try.
+        if job.waiter.is_some() && job.error.is_none() {
+            job.error = error;
+        }
+
+        job.tasks -= 1;
+        if job.tasks == 0
+            && let Some(Job { waiter: Some(waiter), error, .. }) = self.jobs.remove(&file)
+        {
+            // The receiver is gone if its task was aborted.
+            waiter.send(error.map_or(Ok(()), Err)).ok();
         }
     }
 }

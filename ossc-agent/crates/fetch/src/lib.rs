@@ -26,6 +26,7 @@ mod context;
 mod copy;
 mod error;
 mod faster_way;
+mod hash_queue;
 mod hashers;
 mod load_progress;
 mod nic_balancer;

@@ -2,6 +2,7 @@
 
 use crate::Fetcher;
 use crate::progress::FileCounts;
+use ossc_base::Algorithm;
 
 /// Progress of a load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,6 +22,8 @@ pub struct LoadProgress {
     pub files: FileCounts,
     /// Number of readers that are blocked at this moment, because their bytes have not arrived.
     pub held: u64,
+    /// The algorithm of a checksum that a file waits for after its last byte, and that only one thread can calculate.
+    pub awaited_checksum: Option<Algorithm>,
 }
 
 impl LoadProgress {
@@ -50,6 +53,7 @@ impl Fetcher {
             in_flight: progress.bytes_in_flight,
             files: self.file_counts(),
             held: progress.waiting_readers as u64,
+            awaited_checksum: self.shared.hashers.awaited_undivided_digest(),
         }
     }
 }

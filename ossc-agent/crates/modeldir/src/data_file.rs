@@ -21,6 +21,7 @@
 
 mod anonymous;
 mod blocks;
+mod hash_task;
 mod on_disk;
 mod parallel_writer;
 mod streamed;
@@ -48,6 +49,7 @@ use super::rename::{Directories, VisibleFile};
 use ossc_base::{BlockIndex, ByteRange, FileId, Layout, Object, lock};
 use ossc_sys::file::FileStat;
 
+pub use self::hash_task::HashTask;
 pub use self::on_disk::EvictOutcome;
 pub use self::streamed::StreamedBlock;
 pub(crate) use self::streamed::StreamedBlocks;

@@ -76,7 +76,8 @@ use std::sync::atomic;
 
 pub use control_socket::{ConnectOutcome, ControlSocket, unauthorized_uid};
 pub use data_file::{
-    CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, Inode, ReceiveError, StreamedBlock,
+    CopyError, EvictOutcome, ExternalChange, File, FinalizeOutcome, HashTask, Inode, ReceiveError,
+    StreamedBlock,
 };
 pub use dir::{all_files, state_dir};
 pub use error::Error;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{HumanDuration, ProgressBar};
 
 use super::Terminal;
-use ossc_base::{ByteSize, per_second};
+use ossc_base::{Algorithm, ByteSize, per_second};
 use ossc_fetch::LoadProgress;
 use ossc_sys::standard_error;
 
@@ -17,6 +17,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum number of bytes that must arrive between two log lines. If fewer bytes arrived, probably only a model's
 /// small files were loading. Their transfer rate says nothing about the network, so it is not worth a line.
 const LOG_STEP_BYTES: u64 = 1 << 20;
+/// How long a load waits for nothing but a checksum before it says so.
+const CHECKSUM_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// Shows progress until it is finished.
 #[derive(Debug)]
@@ -29,6 +31,9 @@ pub struct ProgressReporter {
     started_at: Instant,
     /// Bytes that were already downloaded when the load began.
     ready_at_start: u64,
+    /// Since when the load has all its bytes, and waits for a checksum.
+    awaits_checksum_since: Option<Instant>,
+    has_logged_checksum: bool,
 }
 
 impl ProgressReporter {
@@ -48,6 +53,8 @@ impl ProgressReporter {
             last_received: progress.received(),
             started_at: now,
             ready_at_start: progress.ready,
+            awaits_checksum_since: None,
+            has_logged_checksum: false,
         }
     }
 
@@ -63,10 +70,35 @@ impl ProgressReporter {
             );
         }
 
+        self.log_awaited_checksum(progress);
         match self.bar {
             Some(bar) => update_bar(bar, progress),
             None => self.log_if_due(progress),
         }
+    }
+
+    /// Says once why a load that has all its bytes does not end.
+    fn log_awaited_checksum(&mut self, progress: &LoadProgress) {
+        let Some(algorithm) = progress.awaited_checksum.filter(|_| progress.ready == progress.total) else {
+            self.awaits_checksum_since = None;
+            return;
+        };
+        let since = self.awaits_checksum_since.get_or_insert_with(Instant::now);
+        if self.has_logged_checksum || since.elapsed() < CHECKSUM_NOTICE_DELAY {
+            return;
+        }
+
+        // The user of a hub or a registry cannot choose its checksum.
+        let hint = if algorithm == Algorithm::Md5 {
+            "; hint: upload large files in parts, or with a CRC"
+        } else {
+            ""
+        };
+        tracing::info!(
+            event = "checksum_awaited",
+            "all bytes have arrived; waiting for the {algorithm} of a file, which only one processor can calculate{hint}"
+        );
+        self.has_logged_checksum = true;
     }
 
     /// Logs the progress if the load is incomplete, and if enough time has passed and enough bytes have arrived since

@@ -21,6 +21,7 @@ pub mod lease;
 pub mod log_file;
 pub mod mapped_file;
 mod mapping;
+pub mod md5;
 pub mod memfd;
 pub mod memory;
 pub mod mlock;

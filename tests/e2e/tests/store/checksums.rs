@@ -194,6 +194,61 @@ fn an_etag_that_is_no_md5_fails_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
+fn etags_that_are_no_md5s_cost_one_file_twice_and_no_error() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let site = node(FileSystem::Tmpfs, shards(6, 3 * MIB), Ok)?;
+        let (log, last_line) = download(&site, exit::OK)?;
+
+        // Each download of a file after its first one has a line.
+        ensure!(log.matches(MISMATCH).count() == 1 && log.matches(NO_MD5).count() == 1, "{log}");
+        ensure!(!log.contains("\"ERROR\""), "{log}");
+        ensure!(last_line.contains(&format!("6 files were {UNVERIFIED}")), "{last_line}");
+        site.verify_files()
+    })
+}
+
+/// There are more parts than lanes, and they begin anywhere in a block of the file and in a block of MD5.
+#[test]
+fn a_flipped_byte_is_found_in_each_part_that_is_hashed_beside_others() -> anyhow::Result<()> {
+    const PART_BYTES: usize = (1 << 20) + 4099;
+    const PARTS: u64 = 5;
+    let part = PART_BYTES as u64;
+
+    from_store(Dialect::Ceph, || {
+        // The last file is right. As the smallest one, it is the first to be asked whether the ETags are MD5s.
+        let mut files = shards(5, PARTS * part - 1000);
+        files.push(ModelFile::synthetic("right.bin", 3 * part));
+        let site = node(FileSystem::Tmpfs, files, |object| object.checksum(Md5, &[PART_BYTES]))?;
+        for (file, index) in site.origin().files().iter().zip(0..PARTS) {
+            site.origin().server().faults().add(flip(file, index * part + index * 200_003));
+        }
+
+        let (log, _) = download(&site, MISSING)?;
+        let targets = site.targets();
+        let (right, wrong) = targets.split_last().context("no files")?;
+        ensure!(wrong.iter().all(|target| !target.path().exists()) && !log.contains(NO_MD5), "{log}");
+        ensure!(log.matches("\"file_failed\"").count() == wrong.len(), "{log}");
+        right.verify_file(3 * part)
+    })
+}
+
+/// No read of the file returns, so its MD5 is not finished.
+#[test]
+fn a_load_says_that_it_waits_for_the_md5_of_a_file_without_parts() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let site = node(FileSystem::Tmpfs, shards(1, 3 * MIB), |object| object.checksum(Md5, &[]))?;
+        let mut agent = site.agent().wrapped_by(held_reads(site.targets()[0].path())?).spawn()?;
+        let notice = agent.wait_for("checksum_awaited")?;
+        ensure!(notice.line().contains("upload large files in parts"), "{}", notice.line());
+
+        kill(tracer(agent.process().pid()?)?, Signal::SIGKILL)?;
+        let complete = agent.wait_for(ALL_COMPLETE)?;
+        ensure!(complete.line().contains("\"unverified\":0"), "{}", complete.line());
+        agent.terminate()?.expect_status(exit::OK)
+    })
+}
+
+#[test]
 fn a_denied_object_does_not_hold_up_a_file_whose_etag_is_no_md5() -> anyhow::Result<()> {
     from_store(Dialect::Ceph, || {
         let site = node(FileSystem::Tmpfs, model(), Ok)?;

@@ -1,7 +1,7 @@
 //! Verifies a file that is being loaded against the checksums of its object.
 //!
 //! The file's CRC-64 is combined from the CRCs of its blocks. Any other digest, such as SHA-256, must be computed
-//! from the bytes. The crate `fetch` does that during the load ([`File::hash_next_block`]), while the bytes are still
+//! from the bytes. The crate `fetch` does that during the load ([`File::take_hash_tasks`]), while the bytes are still
 //! in the page cache.
 //!
 //! Once a file has been verified, its CRC-64 identifies its bytes. If the same bytes are later fetched again or
@@ -13,7 +13,6 @@
 //! - A ready file is the per-file record of which blocks are downloaded.
 //! - The generation of a file counts how often its blocks were invalidated, which means marked as not ready.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 
@@ -40,7 +39,7 @@ pub enum FinalizeOutcome {
     Verified,
     /// The store gave no checksum for this object.
     Unverified,
-    /// The digest is not known yet, because [`File::hash_next_block`] has not reached the end of the file. No other
+    /// The digest is not known yet, because the hashing has not reached the end of the file. No other
     /// check has failed, and the modification time is already set.
     Unhashed,
     /// The checksum differs: the bytes are wrong somewhere.
@@ -76,7 +75,7 @@ pub(super) struct Verification {
 struct Progress {
     epoch: Epoch,
     /// The hashers that still need bytes, and that no thread is using.
-    waiting: VecDeque<Hasher>,
+    waiting: Vec<Hasher>,
     /// The hashers that have received all their bytes.
     finished: Vec<Hasher>,
     /// The total number of hashers, including those that a thread is using.
@@ -85,7 +84,7 @@ struct Progress {
 
 /// The state of the file for which a [`Progress`] was computed. If either field changes, that progress is discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Epoch {
+pub(super) struct Epoch {
     /// The generation of the blocks.
     generation: u32,
     has_exact_digest: bool,
@@ -207,35 +206,27 @@ impl File {
         if needs_no_digest || self.is_complete() { None } else { Some(digest) }
     }
 
-    /// Whether the caller must compute the digest with [`Self::hash_next_block`], because [`Self::finalize`] does not.
+    /// Whether the caller must compute the digest, because [`Self::finalize`] does not.
     #[must_use]
     pub fn needs_hashing(&self) -> bool {
         self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH && !self.is_streamed()
     }
 
-    /// Whether the digest can be split, so that several threads can call [`Self::hash_next_block`] at the same time.
+    /// The algorithm of the digest that is being calculated, if it needs all bytes of the file in order.
     #[must_use]
-    pub fn hashes_in_parallel(&self) -> bool {
-        self.pending_digest().is_some_and(|digest| Hasher::is_divisible(digest, self.size()))
+    pub fn undivided_digest(&self) -> Option<Algorithm> {
+        let is_undivided = lock(&self.verification.progress).as_ref()?.count == 1;
+        self.pending_digest().filter(|_| is_undivided).map(Digest::algorithm)
     }
 
     /// Adds the next bytes of a ready block to the digest. Neither writers nor readers wait for this call.
     ///
     /// Returns false if nothing is left to hash, or if other threads are hashing all the blocks that are ready.
     pub fn hash_next_block(&self) -> Result<bool> {
-        let Some((epoch, mut hasher, range)) = self.take_hasher() else { return Ok(false) };
-        let read = self.hash_range(range, &mut hasher);
+        let Some((epoch, mut hasher)) = self.take_hashers(1).pop() else { return Ok(false) };
+        let read = self.hash_range(self.next_range(&hasher), &mut hasher);
 
-        // Hand the hasher back. If the epoch has changed meanwhile, its state is worthless, and it is dropped.
-        if let Some(progress) =
-            lock(&self.verification.progress).as_mut().filter(|progress| progress.epoch == epoch)
-        {
-            if hasher.missing().is_empty() {
-                progress.finished.push(hasher);
-            } else {
-                progress.waiting.push_front(hasher);
-            }
-        }
+        self.return_hasher(epoch, hasher, |_| false);
         read.map(|()| true)
     }
 
@@ -252,9 +243,11 @@ impl File {
         self.verification.verified_crc64.get_or_init(crc64);
     }
 
-    /// Takes a hasher whose next bytes are ready. Also returns the range of these bytes, up to the end of their block.
-    fn take_hasher(&self) -> Option<(Epoch, Hasher, ByteRange)> {
-        self.pending_digest()?;
+    /// Takes up to `limit` hashers whose next bytes are ready. Each must be given to [`Self::return_hasher`].
+    pub(super) fn take_hashers(&self, limit: usize) -> Vec<(Epoch, Hasher)> {
+        if self.pending_digest().is_none() {
+            return Vec::new();
+        }
         // Keep other threads from invalidating blocks meanwhile. An invalidation changes the generation and the ready
         // blocks in two steps, and this function must not see only one of them. An invalidation locks all blocks, so
         // holding the lock of any block, here block 0, is enough.
@@ -262,21 +255,60 @@ impl File {
 
         let mut current_progress = lock(&self.verification.progress);
         let epoch = self.epoch();
-        let expected = self.pending_digest()?;
+        let Some(expected) = self.pending_digest() else { return Vec::new() };
         // Discard the progress of an earlier epoch. If there is no progress then, begin with new hashers.
         current_progress.take_if(|progress| progress.epoch != epoch);
-        let Progress { waiting, .. } = &mut **current_progress.get_or_insert_with(|| {
-            let waiting = VecDeque::from(Hasher::split(expected, self.size(), MAX_INLINE_HASH));
+        let progress = current_progress.get_or_insert_with(|| {
+            let waiting = Hasher::split(expected, self.size(), MAX_INLINE_HASH);
             Box::new(Progress { epoch, count: waiting.len(), waiting, finished: Vec::new() })
         });
 
-        let block_of = |hasher: &Hasher| BlockIndex(self.layout.blocks_of(hasher.missing()).start);
-        let index = waiting.iter().position(|hasher| self.blocks.ready.is_ready(block_of(hasher)))?;
-        let hasher = waiting.remove(index)?;
+        let ready = progress.waiting.extract_if(.., |hasher| self.has_bytes_for(hasher));
+        ready.take(limit).map(|hasher| (epoch, hasher)).collect()
+    }
 
+    /// Hands a hasher back, unless it needs more bytes and `keep` returns true. In that case it is returned.
+    ///
+    /// `keep` runs under the lock of [`Self::take_hashers`], so either of them sees a block that becomes ready.
+    pub(super) fn return_hasher(
+        &self,
+        epoch: Epoch,
+        hasher: Hasher,
+        keep: impl FnOnce(&Hasher) -> bool,
+    ) -> Option<Hasher> {
+        let mut progress = lock(&self.verification.progress);
+        // If the epoch has changed meanwhile, the hasher's state is worthless, and it is dropped.
+        let progress = progress.as_mut().filter(|progress| progress.epoch == epoch)?;
+
+        if hasher.missing().is_empty() {
+            progress.finished.push(hasher);
+        } else if keep(&hasher) {
+            return Some(hasher);
+        } else {
+            progress.waiting.push(hasher);
+        }
+        None
+    }
+
+    /// Whether the hashers of this epoch still contribute to a digest that is needed.
+    pub(super) fn is_hashing(&self, epoch: Epoch) -> bool {
+        self.epoch() == epoch && self.pending_digest().is_some()
+    }
+
+    /// Whether the next bytes of a hasher are ready.
+    pub(super) fn has_bytes_for(&self, hasher: &Hasher) -> bool {
+        self.blocks.ready.is_ready(self.next_block(hasher))
+    }
+
+    /// The next bytes of a hasher, up to the end of their block.
+    pub(super) fn next_range(&self, hasher: &Hasher) -> ByteRange {
         let missing = hasher.missing();
-        let block = self.layout.range_of(block_of(&hasher));
-        Some((epoch, hasher, ByteRange::new(missing.start(), missing.end().min(block.end()))))
+        let block = self.layout.range_of(self.next_block(hasher));
+        ByteRange::new(missing.start(), missing.end().min(block.end()))
+    }
+
+    fn next_block(&self, hasher: &Hasher) -> BlockIndex {
+        BlockIndex(self.layout.blocks_of(hasher.missing()).start)
     }
 
     fn epoch(&self) -> Epoch {

@@ -12,11 +12,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
-use md5::Md5;
 use sha1::{Digest as _, Sha1};
 
 use ossc_base::{Algorithm, ByteRange, Digest};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::md5::Md5;
 use ossc_sys::sha256::Sha256;
 
 /// The size of a segment for a CRC32. It is large to keep the segments few, because combining the CRCs of two
@@ -60,7 +60,7 @@ impl State {
             Algorithm::Crc32 => Self::Crc32(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc)),
             Algorithm::Crc32c => Self::Crc32(crc_fast::Digest::new(CrcAlgorithm::Crc32Iscsi)),
             Algorithm::Crc64(polynomial) => Self::Crc64(Crc64::new(polynomial)),
-            Algorithm::Md5 => Self::Md5(Md5::new()),
+            Algorithm::Md5 => Self::Md5(Md5::default()),
             Algorithm::Sha1 | Algorithm::GitSha1 => Self::Sha1(Sha1::new()),
             Algorithm::Sha256 => Self::Sha256(Sha256::default()),
         }
@@ -82,7 +82,7 @@ impl State {
             // `crc_fast` returns the CRC32 as a `u64`, so skip the four leading zero bytes.
             Self::Crc32(state) => state.finalize().to_be_bytes()[size_of::<u32>()..].to_vec(),
             Self::Crc64(state) => state.value().to_be_bytes().to_vec(),
-            Self::Md5(state) => state.finalize().to_vec(),
+            Self::Md5(state) => state.finish(),
             Self::Sha1(state) => state.finalize().to_vec(),
             Self::Sha256(state) => state.finish(),
         }
@@ -171,7 +171,7 @@ impl Hasher {
     }
 
     /// Whether a file of `size` bytes may have several segments for a digest like `expected`.
-    pub(crate) fn is_divisible(expected: &Digest, size: u64) -> bool {
+    fn is_divisible(expected: &Digest, size: u64) -> bool {
         expected.is_composite() || (crc32_algorithm(expected.algorithm()).is_some() && size > CRC32_SEGMENT)
     }
 
@@ -208,19 +208,67 @@ impl Hasher {
         ByteRange::new(self.position, self.segments.start(self.todo.end))
     }
 
+    /// The digest with which the result is compared.
+    pub(crate) fn expected(&self) -> &Digest {
+        &self.segments.expected
+    }
+
     /// Adds the next bytes. Bytes beyond the end of this hasher's range are ignored.
     pub fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.todo.is_empty() {
-            let end = self.segments.start(self.todo.start + 1);
-            let room = usize::try_from(end - self.position).unwrap_or(usize::MAX);
-            let (in_segment, later) = bytes.split_at(room.min(bytes.len()));
-            self.state.get_or_insert_with(|| self.segments.begin()).update(in_segment);
-            self.position += in_segment.len() as u64;
-
-            if self.position == end {
-                self.finish_segment();
-            }
+            let (in_segment, later) = self.split_at_segment_end(bytes);
+            self.state().update(in_segment);
+            self.advance(in_segment.len());
             bytes = later;
+        }
+    }
+
+    /// Adds the next bytes to each hasher, like [`Self::update`]. MD5s are calculated side by side.
+    pub(crate) fn update_all(hashers: &mut [(&mut Self, &[u8])]) {
+        let mut lanes = Vec::new();
+        let mut hashed_lengths = Vec::new();
+        for (hasher, bytes) in hashers.iter_mut() {
+            let (in_segment, _) = hasher.split_at_segment_end(bytes);
+            if !in_segment.is_empty()
+                && let State::Md5(md5) = hasher.state()
+            {
+                lanes.push((md5, in_segment));
+                hashed_lengths.push(in_segment.len());
+            } else {
+                hashed_lengths.push(0);
+            }
+        }
+        Md5::update_all(&mut lanes);
+
+        for ((hasher, bytes), length) in hashers.iter_mut().zip(hashed_lengths) {
+            if length > 0 {
+                hasher.advance(length);
+            }
+            hasher.update(bytes.get(length..).unwrap_or_default());
+        }
+    }
+
+    /// Splits the next bytes into those of the current segment, and the later ones.
+    fn split_at_segment_end<'a>(&self, bytes: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+        let room = usize::try_from(self.segment_end() - self.position).unwrap_or(usize::MAX);
+        bytes.split_at(room.min(bytes.len()))
+    }
+
+    /// The offset at which the current segment ends. Without such a segment, this is the hasher's position.
+    fn segment_end(&self) -> u64 {
+        self.segments.start(self.todo.end.min(self.todo.start + 1))
+    }
+
+    /// The state of the current segment.
+    fn state(&mut self) -> &mut State {
+        self.state.get_or_insert_with(|| self.segments.begin())
+    }
+
+    /// Records that the state of the current segment has received `length` more bytes.
+    fn advance(&mut self, length: usize) {
+        self.position += length as u64;
+        if self.position == self.segment_end() {
+            self.finish_segment();
         }
     }
 
@@ -278,6 +326,7 @@ mod tests {
             (Algorithm::Crc32, &[4, 4, 1], "cbf43926"),
             (Algorithm::Crc32c, &[], "e3069283"),
             (Algorithm::Md5, &[], "25f9e794323b453885f5181f1b624d0b"),
+            (Algorithm::Md5, &[3, 1, 0, 4, 1], "7664ff9e0e222644cf6e10e3e5a964c7"),
             (Algorithm::Sha1, &[], "f7c3bc1d808e04732adf679965ccc34ca7ae3441"),
             (Algorithm::GitSha1, &[], "e2e107ac61ac259b87c544f6e7a4eb03422c6c21"),
             (Algorithm::Sha256, &[], "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"),
@@ -307,6 +356,12 @@ mod tests {
                 hashers.reverse();
                 hashers.iter_mut().for_each(|hasher| hasher.update_at(0, bytes));
                 assert_eq!(Hasher::join(hashers).as_ref(), Some(&expected), "ranges of {piece} bytes");
+
+                let mut hashers = Hasher::split(&expected, 9, piece as u64);
+                let rest = |hasher: &Hasher| &bytes[usize::try_from(hasher.position).unwrap()..];
+                let rests: Vec<_> = hashers.iter().map(rest).collect();
+                Hasher::update_all(&mut hashers.iter_mut().zip(rests).collect::<Vec<_>>());
+                assert_eq!(Hasher::join(hashers).as_ref(), Some(&expected), "side by side, {piece} bytes");
             }
         }
     }

@@ -1,0 +1,195 @@
+//! Decides which files and parts are hashed together, and when.
+//!
+//! A *task* hashes one file, or one part of an upload, and is in this queue while its next bytes are ready. A *batch*
+//! consists of the tasks that one thread runs side by side. Only MD5 gains from that: a full batch takes about twice
+//! as long as one task. But the parts of a file arrive one after the other, so they have to wait for each other.
+//!
+//! This module does no I/O and reads no clock: `hashers` calls it under its lock.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use ossc_base::{Algorithm, Digest};
+use ossc_sys::md5::LANES;
+
+/// The longest part that waits for others. It takes about 0.2 s in a full batch, which is what waiting can add to the
+/// end of a load. Of the common upload tools, s5cmd has the longest parts by default, with 50 MiB.
+const MAX_WAITING_BYTES: u64 = 64 << 20;
+/// How long a part waits for others. Its bytes should still be in the page cache afterwards, even if memory is short.
+/// A link that does not fill a batch in this time leaves enough CPU time for smaller batches.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// How a task shares a thread.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// The MD5 of a short part, which waits for a full batch.
+    ShortMd5,
+    /// Any other MD5. It never waits, and joins a batch only if the threads are too few, because it is faster alone.
+    LongMd5,
+    /// Any other algorithm. The task runs alone.
+    Other,
+}
+
+impl Kind {
+    pub(super) fn of(expected: &Digest, missing_bytes: u64) -> Self {
+        if expected.algorithm() != Algorithm::Md5 {
+            Self::Other
+        } else if expected.is_composite() && missing_bytes <= MAX_WAITING_BYTES {
+            Self::ShortMd5
+        } else {
+            Self::LongMd5
+        }
+    }
+}
+
+/// A task with its place in the queue.
+#[derive(Debug)]
+pub(super) struct Entry<T> {
+    pub(super) task: T,
+    pub(super) kind: Kind,
+    /// Since when the task has had bytes to hash.
+    pub(super) since: Instant,
+}
+
+/// Which tasks form a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Choice {
+    /// The first MD5s, one for each lane.
+    Full,
+    /// All MD5s, which are fewer than the lanes.
+    Partial,
+    /// The MD5 at this index.
+    SingleMd5(usize),
+    /// The first task of another algorithm.
+    Other,
+}
+
+/// The tasks that wait for a thread, the oldest first.
+#[derive(Debug)]
+pub(super) struct HashQueue<T> {
+    threads: usize,
+    md5s: VecDeque<Entry<T>>,
+    others: VecDeque<Entry<T>>,
+    /// Number of MD5s that threads have taken.
+    running_md5s: usize,
+    /// Whether a thread runs a partial batch. Further tasks then join that batch, instead of starting a second one.
+    has_partial_batch: bool,
+}
+
+impl<T> HashQueue<T> {
+    pub(super) fn new(threads: usize) -> Self {
+        Self {
+            threads,
+            md5s: VecDeque::new(),
+            others: VecDeque::new(),
+            running_md5s: 0,
+            has_partial_batch: false,
+        }
+    }
+
+    /// Adds a new task.
+    pub(super) fn push(&mut self, entry: Entry<T>) {
+        self.queue_of(entry.kind).push_back(entry);
+    }
+
+    /// Chooses the next batch, if one should run now. A task for which `is_urgent` is true does not wait.
+    pub(super) fn choose(&self, now: Instant, is_urgent: impl Fn(&T) -> bool) -> Option<Choice> {
+        if self.md5s.len() + self.running_md5s <= self.threads
+            && let Some(index) = self.md5s.iter().position(|entry| entry.kind == Kind::LongMd5)
+        {
+            return Some(Choice::SingleMd5(index));
+        }
+        if self.md5s.len() >= LANES {
+            return Some(Choice::Full);
+        }
+
+        let is_due = |entry: &Entry<T>| {
+            entry.kind == Kind::LongMd5
+                || now.duration_since(entry.since) >= MAX_WAIT
+                || is_urgent(&entry.task)
+        };
+        if !self.has_partial_batch && self.md5s.iter().any(is_due) {
+            return Some(Choice::Partial);
+        }
+
+        if self.others.is_empty() { None } else { Some(Choice::Other) }
+    }
+
+    /// Takes the tasks that [`Self::choose`] has just chosen. The caller must call [`Self::end`] later.
+    pub(super) fn take(&mut self, choice: Choice) -> Vec<Entry<T>> {
+        let batch: Vec<_> = match choice {
+            Choice::Full | Choice::Partial => self.md5s.drain(..LANES.min(self.md5s.len())).collect(),
+            Choice::SingleMd5(index) => self.md5s.remove(index).into_iter().collect(),
+            Choice::Other => return self.others.pop_front().into_iter().collect(),
+        };
+
+        self.running_md5s += batch.len();
+        self.has_partial_batch |= choice == Choice::Partial;
+        batch
+    }
+
+    /// Records the end of a batch of `count` tasks. Those that can run again go first, so that files finish in order.
+    pub(super) fn end(&mut self, choice: Choice, count: usize, resumed: Vec<Entry<T>>) {
+        if choice != Choice::Other {
+            self.running_md5s -= count;
+        }
+        if choice == Choice::Partial {
+            self.has_partial_batch = false;
+        }
+
+        for entry in resumed.into_iter().rev() {
+            self.queue_of(entry.kind).push_front(entry);
+        }
+    }
+
+    fn queue_of(&mut self, kind: Kind) -> &mut VecDeque<Entry<T>> {
+        if kind == Kind::Other { &mut self.others } else { &mut self.md5s }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn queue(kind: Kind, tasks: usize, since: Instant) -> HashQueue<usize> {
+        let mut queue = HashQueue::new(2);
+        (0..tasks).for_each(|task| queue.push(Entry { task, kind, since }));
+        queue
+    }
+
+    #[test]
+    fn short_parts_wait_for_a_full_batch_unless_they_are_old_or_urgent() {
+        let start = Instant::now();
+        for (kind, tasks, waited, is_urgent, expected) in [
+            (Kind::ShortMd5, LANES - 1, Duration::ZERO, false, vec![]),
+            (Kind::ShortMd5, LANES - 1, MAX_WAIT, false, vec![LANES - 1]),
+            (Kind::ShortMd5, 2, Duration::ZERO, true, vec![2]),
+            (Kind::ShortMd5, 2 * LANES + 3, Duration::ZERO, false, vec![LANES, LANES]),
+            (Kind::ShortMd5, LANES + 3, Duration::ZERO, true, vec![LANES, 3]),
+            (Kind::LongMd5, 2, Duration::ZERO, false, vec![1, 1]),
+            (Kind::LongMd5, 8, Duration::ZERO, false, vec![8]),
+            (Kind::Other, 3, Duration::ZERO, false, vec![1, 1, 1]),
+        ] {
+            let mut queue = queue(kind, tasks, start);
+            let mut batches = Vec::new();
+            while let Some(choice) = queue.choose(start + waited, |_| is_urgent) {
+                batches.push(queue.take(choice).len());
+            }
+            assert_eq!(batches, expected, "{tasks} of {kind:?} after {waited:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_task_joins_the_partial_batch_that_is_running() {
+        let now = Instant::now();
+        let mut queue = queue(Kind::ShortMd5, 3, now);
+        let batch = queue.take(Choice::Partial);
+
+        queue.push(Entry { task: 3, kind: Kind::ShortMd5, since: now });
+        assert_eq!(queue.choose(now, |_| true), None);
+
+        queue.end(Choice::Partial, 3, batch);
+        let choice = queue.choose(now, |_| true).unwrap();
+        assert_eq!(queue.take(choice).iter().map(|entry| entry.task).collect::<Vec<_>>(), [0, 1, 2, 3]);
+    }
+}

@@ -1,0 +1,193 @@
+//! The compression function of MD5, for several messages at once.
+//!
+//! Each message has a *lane*, which is one element of each array. The code is plain Rust, whose loops over the lanes
+//! the compiler turns into vector instructions. On x86 it is compiled once for each instruction set. NEON needs no
+//! such choice, because every 64-bit Arm processor has it. Names and section numbers are those of RFC 1321.
+
+pub(super) const BLOCK_BYTES: usize = 64;
+const BLOCK_WORDS: usize = 16;
+/// The words in a vector of 256 bits.
+const AVX2_LANES: usize = 8;
+
+pub(super) type Block = [u8; BLOCK_BYTES];
+/// The words A, B, C and D of each lane.
+pub(super) type States<const LANES: usize> = [[u32; LANES]; 4];
+/// The words of one block of each lane.
+type Words<const LANES: usize> = [[u32; LANES]; BLOCK_WORDS];
+
+/// The table T (3.4): the integer part of 2^32 times `abs(sin(i))`, for `i` from 1 to 64.
+#[rustfmt::skip]
+const T: [u32; 64] = [
+    0xd76a_a478, 0xe8c7_b756, 0x2420_70db, 0xc1bd_ceee, 0xf57c_0faf, 0x4787_c62a, 0xa830_4613, 0xfd46_9501,
+    0x6980_98d8, 0x8b44_f7af, 0xffff_5bb1, 0x895c_d7be, 0x6b90_1122, 0xfd98_7193, 0xa679_438e, 0x49b4_0821,
+    0xf61e_2562, 0xc040_b340, 0x265e_5a51, 0xe9b6_c7aa, 0xd62f_105d, 0x0244_1453, 0xd8a1_e681, 0xe7d3_fbc8,
+    0x21e1_cde6, 0xc337_07d6, 0xf4d5_0d87, 0x455a_14ed, 0xa9e3_e905, 0xfcef_a3f8, 0x676f_02d9, 0x8d2a_4c8a,
+    0xfffa_3942, 0x8771_f681, 0x6d9d_6122, 0xfde5_380c, 0xa4be_ea44, 0x4bde_cfa9, 0xf6bb_4b60, 0xbebf_bc70,
+    0x289b_7ec6, 0xeaa1_27fa, 0xd4ef_3085, 0x0488_1d05, 0xd9d4_d039, 0xe6db_99e5, 0x1fa2_7cf8, 0xc4ac_5665,
+    0xf429_2244, 0x432a_ff97, 0xab94_23a7, 0xfc93_a039, 0x655b_59c3, 0x8f0c_cc92, 0xffef_f47d, 0x8584_5dd1,
+    0x6fa8_7e4f, 0xfe2c_e6e0, 0xa301_4314, 0x4e08_11a1, 0xf753_7e82, 0xbd3a_f235, 0x2ad7_d2bb, 0xeb86_d391,
+];
+/// How far the steps of each round rotate (3.4).
+const ROTATIONS: [[u32; 4]; 4] = [[7, 12, 17, 22], [5, 9, 14, 20], [4, 11, 16, 23], [6, 10, 15, 21]];
+
+/// Vector instructions that this processor has.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Instructions(Set);
+
+#[derive(Debug, Clone, Copy)]
+enum Set {
+    #[cfg(target_arch = "x86_64")]
+    Avx512,
+    #[cfg(target_arch = "x86_64")]
+    Avx2,
+    /// SSE2 or NEON.
+    Baseline,
+}
+
+impl Instructions {
+    /// All sets that this processor has, the fastest first.
+    pub(super) fn available() -> impl Iterator<Item = Self> {
+        let sets = [
+            #[cfg(target_arch = "x86_64")]
+            (Set::Avx512, is_x86_feature_detected!("avx512f") && is_x86_feature_detected!("avx512vl")),
+            #[cfg(target_arch = "x86_64")]
+            (Set::Avx2, is_x86_feature_detected!("avx2")),
+            (Set::Baseline, true),
+        ];
+        sets.into_iter().filter(|(_, is_available)| *is_available).map(|(set, _)| Self(set))
+    }
+
+    pub(super) fn fastest() -> Self {
+        Self::available().next().unwrap_or(Self(Set::Baseline))
+    }
+
+    /// Adds the same number of blocks to each lane: as many as the shortest message has.
+    pub(super) fn compress<const LANES: usize>(
+        self,
+        states: &mut States<LANES>,
+        messages: [&[Block]; LANES],
+    ) {
+        match self.0 {
+            // SAFETY: only `available` makes this value, after it has detected both features.
+            #[cfg(target_arch = "x86_64")]
+            Set::Avx512 => unsafe { compress_avx512(states, messages) },
+            // SAFETY: only `available` makes this value, after it has detected the feature.
+            #[cfg(target_arch = "x86_64")]
+            Set::Avx2 => unsafe { compress_avx2(states, messages) },
+            Set::Baseline => compress(states, messages),
+        }
+    }
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx512f,avx512vl")]
+fn compress_avx512<const LANES: usize>(states: &mut States<LANES>, messages: [&[Block]; LANES]) {
+    compress(states, messages);
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2")]
+fn compress_avx2<const LANES: usize>(states: &mut States<LANES>, messages: [&[Block]; LANES]) {
+    compress(states, messages);
+}
+
+/// Adds blocks without a choice of instructions, which is all that a single lane needs.
+///
+/// This function and those below are always inlined, so that they get the instructions of their caller.
+#[inline(always)]
+pub(super) fn compress<const LANES: usize>(states: &mut States<LANES>, messages: [&[Block]; LANES]) {
+    let count = messages.iter().map(|blocks| blocks.len()).min().unwrap_or(0);
+    let mut words = [[0; LANES]; BLOCK_WORDS];
+
+    for index in 0..count {
+        for (lane, blocks) in messages.iter().enumerate() {
+            let (block, _) = blocks[index].as_chunks();
+            for word in 0..BLOCK_WORDS {
+                words[word][lane] = u32::from_le_bytes(block[word]);
+            }
+        }
+
+        // Each step needs the result of the step before it. A second vector gives the processor work meanwhile.
+        if LANES > AVX2_LANES {
+            add_block::<LANES, 2>(states, &words);
+        } else {
+            add_block::<LANES, 1>(states, &words);
+        }
+    }
+}
+
+/// Adds one block to each lane, with the steps of `VECTORS` vectors interleaved.
+///
+/// The outer loop is the one that becomes vector instructions. It must contain all 64 steps: with a loop in each step,
+/// the compiler leaves some numbers of lanes without vectors.
+#[inline(always)]
+fn add_block<const LANES: usize, const VECTORS: usize>(states: &mut States<LANES>, words: &Words<LANES>) {
+    let width = LANES / VECTORS;
+    for element in 0..width {
+        let mut next = [[0; VECTORS]; 4];
+        let mut block = [[0; VECTORS]; BLOCK_WORDS];
+        for vector in 0..VECTORS {
+            let lane = vector * width + element;
+            for word in 0..next.len() {
+                next[word][vector] = states[word][lane];
+            }
+            for word in 0..BLOCK_WORDS {
+                block[word][vector] = words[word][lane];
+            }
+        }
+
+        round(&mut next, &block, 0);
+        round(&mut next, &block, 1);
+        round(&mut next, &block, 2);
+        round(&mut next, &block, 3);
+
+        for (state, next) in states.iter_mut().zip(&next) {
+            for (vector, word) in next.iter().enumerate() {
+                let lane = vector * width + element;
+                state[lane] = state[lane].wrapping_add(*word);
+            }
+        }
+    }
+}
+
+/// The 16 steps of a round. They are no loop, because the compiler must know the rotation of each step.
+#[inline(always)]
+fn round<const LANES: usize>(states: &mut States<LANES>, words: &Words<LANES>, round: usize) {
+    four_steps(states, words, 16 * round);
+    four_steps(states, words, 16 * round + 4);
+    four_steps(states, words, 16 * round + 8);
+    four_steps(states, words, 16 * round + 12);
+}
+
+#[inline(always)]
+fn four_steps<const LANES: usize>([a, b, c, d]: &mut States<LANES>, words: &Words<LANES>, first: usize) {
+    step(a, [b, c, d], words, first);
+    step(d, [a, b, c], words, first + 1);
+    step(c, [d, a, b], words, first + 2);
+    step(b, [c, d, a], words, first + 3);
+}
+
+/// One of the 64 steps.
+#[inline(always)]
+fn step<const LANES: usize>(
+    a: &mut [u32; LANES],
+    [b, c, d]: [&[u32; LANES]; 3],
+    words: &Words<LANES>,
+    index: usize,
+) {
+    let round = index / 16;
+    let word = [index, 5 * index + 1, 3 * index + 5, 7 * index][round] % BLOCK_WORDS;
+
+    for lane in 0..LANES {
+        let (b, c, d) = (b[lane], c[lane], d[lane]);
+        // The functions F, G, H and I.
+        let mixed = match round {
+            0 => d ^ (b & (c ^ d)),
+            1 => (b & d) | (c & !d),
+            2 => b ^ c ^ d,
+            _ => c ^ (b | !d),
+        };
+        let sum = a[lane].wrapping_add(words[word][lane]).wrapping_add(T[index]).wrapping_add(mixed);
+        a[lane] = b.wrapping_add(sum.rotate_left(ROTATIONS[round][index % 4]));
+    }
+}
