@@ -9,6 +9,7 @@ pub mod cli;
 pub mod cmd;
 pub mod server;
 pub mod setup;
+pub mod stores;
 pub mod toolchain;
 pub mod xet;
 
@@ -26,7 +27,6 @@ mod picture;
 mod releases;
 mod soak;
 mod steps;
-mod stores;
 mod sudo;
 mod test;
 mod tidy;

@@ -105,7 +105,8 @@ const STORE_DEPENDENCIES: [Dependency; 3] = [
 ];
 /// Packages of conda-forge.
 const STORE_PACKAGES: [&str; 5] =
-    ["minio-server=2025.01.20.14.49.07", "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
+    [MINIO_PACKAGE, "garage=2.2.0", "seaweedfs=4.18", "rclone=1.73.3", "awscli=2.36.47"];
+const MINIO_PACKAGE: &str = "minio-server=2025.01.20.14.49.07";
 
 const AZURITE_DEPENDENCIES: [Dependency; 1] =
     [needs("npm", "npm", "installs Azurite, and brings the Node.js that runs it")];
@@ -315,6 +316,11 @@ pub(crate) fn stores() -> Result<()> {
 /// Installs further S3 servers and the `aws` command from conda-forge, for `stores`. Returns the folder of the programs.
 pub(crate) fn conda_stores() -> Result<PathBuf> {
     conda(&tools_dir().join("s3-servers"), &STORE_PACKAGES)
+}
+
+/// Installs MinIO from conda-forge, for `bench --minio`. Returns the folder of the program.
+pub fn minio() -> Result<PathBuf> {
+    conda(&tools_dir().join("minio"), &[MINIO_PACKAGE])
 }
 
 /// Installs a recent rclone from conda-forge, for `bench --tcp`. Returns the program.

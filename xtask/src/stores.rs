@@ -10,7 +10,7 @@ mod ceph;
 mod downloads;
 mod flipped_bits;
 mod registry;
-mod servers;
+pub mod servers;
 mod shared_order;
 mod xet;
 

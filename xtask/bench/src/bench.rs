@@ -8,7 +8,7 @@
 //! short read waits (`reads`), how fast a complete model is read (`warm`), one on a shared file system (`share`) or in compressed layers (`layers`), and how long
 //! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
 //! `xet` compares downloads from a hub with those of Hugging Face's client. `scaling` shows how the time grows with the input.
-//! `complete` shows what `run` adds to a start that needs no download.
+//! `complete` shows what `run` adds to a start that needs no download. `minio` compares downloads from a real MinIO with s5cmd.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -27,6 +27,7 @@ mod large;
 mod layers;
 mod loads;
 mod memory;
+mod minio;
 mod mount;
 mod nics;
 mod nodes;
@@ -139,7 +140,10 @@ pub(crate) struct Args {
     /// Instead, time starts whose model is complete, with `run` and without, and count their requests; writes docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     complete: bool,
-    /// With --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --trace or --overlap, measure this build
+    /// Instead, download from a real MinIO, whose only checksum is MD5, beside s5cmd; writes docs/bench/sources.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
+    minio: bool,
+    /// With --minio, --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --trace or --overlap, measure this build
     /// of the agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -212,10 +216,12 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     let agent = args.agent.first().or(named.as_ref()).map(PathBuf::as_path);
     if agent.is_none() {
         build::build()?;
-        Server::build()?;
-    } else {
+    }
+    match agent {
+        _ if args.minio => {}
+        None => Server::build()?,
         // The debug profile optimises the server, too.
-        build::debug(&["oss-server"])?;
+        Some(_) => build::debug(&["oss-server"])?,
     }
     let directory = args.dir.clone().unwrap_or_else(|| cmd::root().join("target/bench"));
     fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
@@ -236,6 +242,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (Some(SOURCES), share::report(rounds, agent, &conditions, scratch.path()))
     } else if args.layers {
         (Some(SOURCES), layers::report(rounds, agent, &conditions, scratch.path()))
+    } else if args.minio {
+        (Some(SOURCES), minio::report(args, &conditions, scratch.path()))
     } else if args.disk {
         setup::slow_disk()?;
         (

@@ -11,16 +11,20 @@ use crate::cmd::{self, ChildGuard};
 
 /// A server program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
+    /// MinIO.
     Minio,
+    /// Garage.
     Garage,
+    /// SeaweedFS.
     Seaweedfs,
+    /// `rclone serve s3`.
     Rclone,
 }
 
 impl Kind {
     /// Starts the server, and returns it with its port. `programs` is the folder of the programs.
-    pub(super) fn start(self, programs: &Path, dir: &Path) -> Result<(ChildGuard, u16)> {
+    pub fn start(self, programs: &Path, dir: &Path) -> Result<(ChildGuard, u16)> {
         let data = dir.join("data");
         fs::create_dir_all(&data)?;
         let [port, others @ ..] = free_ports::<8>()?;
@@ -101,7 +105,7 @@ impl Kind {
 }
 
 /// A client that knows no other server, and no other keys.
-pub(super) fn client(program: &Path, port: u16, home: &Path) -> Command {
+pub fn client(program: &Path, port: u16, home: &Path) -> Command {
     let mut command = Command::new(program);
     command
         .env_clear()

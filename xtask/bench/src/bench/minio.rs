@@ -1,0 +1,194 @@
+//! Bench: downloads from a real MinIO, beside s5cmd. The report is in docs/bench/sources.md.
+//!
+//! s5cmd uploads the objects, so their only checksum is the MD5 in their ETags.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use xtask::stores::servers::{Kind, client};
+use xtask::{cmd, setup};
+
+use super::memory::MemoryReserve;
+use super::table::{Sample, median, sorted};
+use super::{Args, agent, turns};
+use crate::bench_pages::Conditions;
+
+const MIB: u64 = 1 << 20;
+/// The size of each model, which is that of the near columns in the overview.
+const MODEL_BYTES: u64 = 1536 * MIB;
+/// With `--quick`, a single file still has three of s5cmd's parts.
+const QUICK_MODEL_BYTES: u64 = 128 * MIB;
+/// The number of files of each model.
+const MODELS: [u64; 2] = [8, 1];
+const BUCKET: &str = "s3://models";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contender {
+    Agent,
+    S5cmd,
+}
+
+const CONTENDERS: [Contender; 2] = [Contender::Agent, Contender::S5cmd];
+
+impl Contender {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Agent => "`ossc-agent download`",
+            Self::S5cmd => "`s5cmd cp`",
+        }
+    }
+}
+
+struct Bench<'a> {
+    scratch: &'a Path,
+    agent: PathBuf,
+    s5cmd: PathBuf,
+    /// The port of MinIO.
+    port: u16,
+    model_bytes: u64,
+}
+
+/// Runs the measurement and returns the report.
+pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Result<String> {
+    let scratch = &std::path::absolute(scratch)?;
+    let agent = args.agent.first().map_or_else(|| Ok(agent::release_build()), std::path::absolute)?;
+    let s5cmd = setup::contender_wheels()?.join("s5cmd/bin/s5cmd");
+    let (model_bytes, rounds) =
+        if args.quick { (QUICK_MODEL_BYTES, 1) } else { (MODEL_BYTES, args.rounds()) };
+
+    let (_server, port) = Kind::Minio.start(&setup::minio()?, &scratch.join("minio"))?;
+    let bench = Bench { scratch, agent, s5cmd, port, model_bytes };
+    cmd::run_quietly(bench.client(&bench.s5cmd).args(bench.s5cmd_options()).args(["mb", BUCKET]))?;
+
+    let mut rows = String::new();
+    for files in MODELS {
+        let samples = bench.measure_model(files, rounds)?;
+        rows += &bench.rows(files, &samples);
+    }
+
+    Ok(format!(
+        "## A real MinIO\n\n\
+         Written by `cargo xtask bench --minio`. Medians of {rounds} interleaved rounds, with the fastest and the slowest one in brackets.\n\n\
+         {conditions}\n\
+         MinIO runs on the same machine, and answers over http. s5cmd has uploaded the objects in its parts of 50 MiB, so their only \
+         checksum is the MD5 of those parts. ossc compares it, and s5cmd does not. Both write to the page cache of the disk. The CPU time \
+         is that of the client.\n\n\
+         | model | tool | seconds | of s5cmd's time | CPU s/GB | peak memory, MiB |\n|---|---|---|---|---|---|\n{rows}"
+    ))
+}
+
+impl Bench<'_> {
+    /// Uploads a model, and returns the samples of each contender.
+    fn measure_model(&self, files: u64, rounds: usize) -> Result<[Vec<Sample>; 2]> {
+        let url = format!("{BUCKET}/{files}/");
+        let originals = self.upload(files, &url)?;
+
+        // The warm-up also checks the files.
+        for contender in CONTENDERS {
+            let target = tempfile::tempdir_in(self.scratch)?;
+            self.download(contender, &url, target.path())?;
+            cmd::run(
+                Command::new("diff").args(["-r", "--exclude=.ossc"]).arg(originals.path()).arg(target.path()),
+            )?;
+        }
+        originals.close()?;
+
+        let mut samples = CONTENDERS.map(|_| Vec::new());
+        for round in 0..rounds {
+            for index in turns(round, CONTENDERS.len()) {
+                let contender = CONTENDERS[index];
+                let target = tempfile::tempdir_in(self.scratch)?;
+                let sample = self.download(contender, &url, target.path())?;
+
+                eprintln!("round {round}, {url}, {}: {:.2} s", contender.name(), sample.seconds);
+                samples[index].push(sample);
+            }
+        }
+        Ok(samples)
+    }
+
+    /// Uploads random files, and returns their folder.
+    fn upload(&self, files: u64, url: &str) -> Result<tempfile::TempDir> {
+        let folder = tempfile::tempdir_in(self.scratch)?;
+        for file in 0..files {
+            let mut random = File::open("/dev/urandom")?.take(self.model_bytes / files);
+            io::copy(&mut random, &mut File::create(folder.path().join(format!("{file:02}.bin")))?)?;
+        }
+
+        let mut s5cmd = self.client(&self.s5cmd);
+        cmd::run_quietly(s5cmd.args(self.s5cmd_options()).arg("cp").arg(folder.path().join("*")).arg(url))?;
+        Ok(folder)
+    }
+
+    /// Downloads a model into an empty folder.
+    fn download(&self, contender: Contender, url: &str, target: &Path) -> Result<Sample> {
+        let usage = self.scratch.join("usage");
+        let mut time = self.client(&cmd::find("time").context("the program time is missing")?);
+        time.args(["-f", "%e %U %S %M", "-o"]).arg(&usage);
+        match contender {
+            Contender::Agent => time.arg(&self.agent).args(["download", "--log-level=warn", url]),
+            Contender::S5cmd => {
+                time.arg(&self.s5cmd).args(self.s5cmd_options()).args(["cp", &format!("{url}*")])
+            }
+        };
+        time.arg(target.join(""));
+
+        // The page cache is not dropped, because MinIO's reads from the disk would then be the limit.
+        cmd::run_quietly(Command::new("sync").arg("--file-system").arg(self.scratch))?;
+        let _reserve = MemoryReserve::fill(self.model_bytes)?;
+        let summary = cmd::output(&mut time)?;
+        ensure!(
+            !summary.contains("not compared with a checksum"),
+            "the agent has not verified the files: {summary}"
+        );
+
+        let usage = fs::read_to_string(usage)?;
+        let figures: Vec<_> = usage.split_whitespace().collect();
+        let [seconds, user, system, kib] = figures[..] else {
+            anyhow::bail!("no figures of time(1): {usage}")
+        };
+        Ok(Sample {
+            seconds: seconds.parse()?,
+            cpu_seconds: user.parse::<f64>()? + system.parse::<f64>()?,
+            max_rss: Some(kib.parse::<u64>()? * 1024),
+        })
+    }
+
+    /// The rows of one model.
+    fn rows(&self, files: u64, samples: &[Vec<Sample>; 2]) -> String {
+        let times_of = |samples: &[Sample]| sorted(samples.iter().map(|sample| sample.seconds));
+        let [_, of_s5cmd] = samples;
+        let s5cmd_seconds = median(&times_of(of_s5cmd));
+
+        let mut rows = String::new();
+        for (contender, samples) in CONTENDERS.iter().zip(samples) {
+            let times = times_of(samples);
+            let seconds = median(&times);
+            let cpu_seconds = median(&sorted(samples.iter().map(|sample| sample.cpu_seconds)));
+            let memory = samples.iter().filter_map(|sample| sample.max_rss).max().unwrap_or(0);
+            rows += &format!(
+                "| {files} x {} MiB | {} | {seconds:.2} ({:.2}-{:.2}) | {:.2} | {:.2} | {} |\n",
+                self.model_bytes / files / MIB,
+                contender.name(),
+                times.first().unwrap_or(&f64::NAN),
+                times.last().unwrap_or(&f64::NAN),
+                seconds / s5cmd_seconds,
+                cpu_seconds / (self.model_bytes as f64 / 1e9),
+                memory.div_ceil(MIB),
+            );
+        }
+        rows
+    }
+
+    fn client(&self, program: &Path) -> Command {
+        client(program, self.port, self.scratch)
+    }
+
+    /// s5cmd does not read `AWS_ENDPOINT_URL`.
+    fn s5cmd_options(&self) -> [String; 2] {
+        ["--log=error".to_owned(), format!("--endpoint-url=http://127.0.0.1:{}", self.port)]
+    }
+}
