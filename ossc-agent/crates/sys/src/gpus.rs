@@ -18,10 +18,10 @@ const UNIFIED_DEVICES: [&str; 2] = ["0x2b0", "0x2e"];
 /// The number of GPUs with dedicated memory that this process may open.
 #[must_use]
 pub fn count_discrete() -> usize {
-    count_below(Path::new("/"))
+    count_below(Path::new("/"), cfg!(target_arch = "x86_64"))
 }
 
-fn count_below(root: &Path) -> usize {
+fn count_below(root: &Path, is_x86: bool) -> usize {
     let entries = |folder| fs::read_dir(root.join(folder)).into_iter().flatten().flatten();
 
     // Count the device nodes that this process may access, because /sys shows the devices of the whole machine, even in
@@ -30,19 +30,42 @@ fn count_below(root: &Path) -> usize {
         let number = move |name: &str| name.strip_prefix(prefix)?.parse::<u32>().ok();
         entries(folder)
             .filter(move |entry| entry.file_name().to_str().and_then(number).is_some())
-            .filter(|entry| access(&entry.path(), AccessFlags::R_OK | AccessFlags::W_OK).is_ok())
+            .filter(|entry| may_open(&entry.path()))
     };
 
-    let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
-    // Zipping yields the smaller of the two counts: accessible device nodes, and discrete cards.
-    let nvidia = devices("dev", "nvidia").zip(cards);
+    let nodes = devices("dev", "nvidia").count();
+    let nvidia = if is_x86 {
+        // All of NVIDIA's devices with unified memory have Arm processors. So the PCI devices need no check here, which
+        // matters because gVisor shows none (google/gvisor, issue 14407), and WSL 2 shows only virtual ones.
+        nodes.max(has_nvidia_in_wsl(root).into())
+    } else {
+        let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
+        nodes.min(cards.count())
+    };
 
     // Only a discrete card has the file `board_info`. An integrated GPU, such as Strix Halo, lacks it
     // (`amdgpu_board_attrs_is_visible` in amdgpu_device.c).
     let amd = devices("dev/dri", "renderD")
         .filter(|node| root.join("sys/class/drm").join(node.file_name()).join("device/board_info").exists());
 
-    nvidia.count() + amd.count()
+    nvidia + amd.count()
+}
+
+fn may_open(device: &Path) -> bool {
+    access(device, AccessFlags::R_OK | AccessFlags::W_OK).is_ok()
+}
+
+/// Whether WSL 2 provides a GPU of NVIDIA. One device node stands for all GPUs there, so their number is unknown.
+fn has_nvidia_in_wsl(root: &Path) -> bool {
+    // WSL mounts the Windows drivers here. A container gets only the second folder, and only the files of its GPU's
+    // driver (NVIDIA/nvidia-container-toolkit, issue 1739).
+    let has_library = || root.join("usr/lib/wsl/lib/libcuda.so.1").exists();
+    let has_driver = || {
+        let mut drivers = fs::read_dir(root.join("usr/lib/wsl/drivers")).into_iter().flatten().flatten();
+        drivers.any(|driver| driver.path().join("libcuda.so.1.1").exists())
+    };
+
+    may_open(&root.join("dev/dxg")) && (has_library() || has_driver())
 }
 
 fn is_discrete_nvidia(device: &Path) -> bool {
@@ -62,6 +85,7 @@ mod tests {
     fn a_gpu_counts_if_it_has_its_own_memory_and_a_device_node() {
         const H100: (&str, &str) = ("0x030200", "0x2330");
         const AMD_BOARD: &str = "sys/class/drm/renderD128/device/board_info";
+        const ARM_MACHINES: [&str; 4] = ["DGX Spark", "Jetson Thor", "Jetson Orin", "GH200"];
         // The class and number of each PCI device of NVIDIA, and further files.
         let machines: [(_, &[_], &[_], _); _] = [
             ("two H100", &[H100, H100], &["dev/nvidia0", "dev/nvidia1", "dev/nvidiactl"], 2),
@@ -71,6 +95,12 @@ mod tests {
             ("DGX Spark", &[("0x060400", "0x22ce"), ("0x030000", "0x2e12")], &["dev/nvidia0"], 0),
             ("Jetson Thor", &[("0x030200", "0x2b00")], &["dev/nvidia0"], 0),
             ("Jetson Orin", &[("0x060400", "0x229e")], &["dev/nvidia0"], 0),
+            ("GH200", &[("0x030200", "0x2342")], &["dev/nvidia0"], 1),
+            ("gVisor", &[], &["dev/nvidia2", "dev/nvidia3", "dev/nvidiactl"], 2),
+            ("WSL 2", &[], &["dev/dxg", "usr/lib/wsl/lib/libcuda.so.1"], 1),
+            ("a container on WSL 2", &[], &["dev/dxg", "usr/lib/wsl/drivers/nv.inf/libcuda.so.1.1"], 1),
+            ("WSL 2 with Intel's GPU", &[], &["dev/dxg", "usr/lib/wsl/lib/libdxcore.so"], 0),
+            ("WSL 2 without its device", &[], &["usr/lib/wsl/lib/libcuda.so.1"], 0),
             ("MI300X", &[], &["dev/dri/renderD128", AMD_BOARD], 1),
             ("a container without it", &[], &[AMD_BOARD], 0),
             ("Strix Halo", &[], &["dev/dri/renderD128", "sys/class/drm/renderD128/device/vendor"], 0),
@@ -88,7 +118,7 @@ mod tests {
                 }
             }
             files.iter().for_each(|file| write(file, ""));
-            assert_eq!(count_below(root.path()), expected, "{name}");
+            assert_eq!(count_below(root.path(), !ARM_MACHINES.contains(&name)), expected, "{name}");
         }
     }
 }
