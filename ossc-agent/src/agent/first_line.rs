@@ -42,6 +42,8 @@ pub(crate) enum FirstLine<'a> {
     LeftToClient { cause: &'a str },
     /// The program starts with the command that the user typed, and ossc loads nothing.
     Alone { cause: &'a str },
+    /// The command keeps the URL of an adapter. ossc may still load the command's other models.
+    UrlKept { cause: &'a str },
 }
 
 impl FirstLine<'_> {
@@ -63,7 +65,7 @@ impl FirstLine<'_> {
             | Self::NoFiles
             | Self::OtherLoad
             | Self::ClientIsLoading => "present",
-            Self::LeftToClient { .. } | Self::Alone { .. } => "alone",
+            Self::LeftToClient { .. } | Self::Alone { .. } | Self::UrlKept { .. } => "alone",
         }
     }
 
@@ -105,6 +107,7 @@ impl FirstLine<'_> {
             Self::ClientIsLoading => format!("the hub's client has begun to download {url} itself"),
             Self::LeftToClient { cause } => format!("the program downloads the model itself: {cause}"),
             Self::Alone { cause } => format!("starting the program without ossc: {cause}"),
+            Self::UrlKept { cause } => format!("leaving {url} to the program: {cause}"),
         }
     }
 

@@ -74,11 +74,19 @@ impl Launcher<'_> {
         warnings::warn_about_settings(self.flags, &model.config);
 
         // A command may name several models. Provide the first model last, because only that model can use an agent or
-        // the library, and providing it may start the program.
-        for model_index in 1..model.config.run.model_count {
-            if let Next::Exit(outcome) = self.provide_additional_model(model_index)? {
-                return Ok(outcome);
+        // the library, and providing it may start the program. A model whose URL has been replaced is no longer a model
+        // of the command, so go backwards, which keeps the indexes of the others.
+        let mut flags = self.flags.clone();
+        for model_index in (1..model.config.run.model_count).rev() {
+            let mut further = Model::read(&Flags { model_index, ..flags.clone() }, self.environment)?;
+            match self.provide_further(&mut further)? {
+                Next::Execute(_) if further.config.run.is_companion => flags.command = further.config.command,
+                Next::Execute(_) | Next::ExecuteAlone => {}
+                Next::Exit(outcome) => return Ok(outcome),
             }
+        }
+        if flags.command != self.flags.command {
+            model = Model::read(&flags, self.environment)?;
         }
 
         let no_agent = ways::sudo::why_no_agent(&model.config);
@@ -117,18 +125,15 @@ impl Launcher<'_> {
         Ok(Outcome::Complete)
     }
 
-    /// Provides a model other than the first, such as a draft model.
-    fn provide_additional_model(&self, model_index: usize) -> Result<Next, Error> {
-        let flags = Flags { model_index, ..self.flags.clone() };
-        let mut model = Model::read(&flags, self.environment)?;
-
+    /// Provides a model other than the first, such as a draft model or an adapter.
+    fn provide_further(&self, model: &mut Model) -> Result<Next, Error> {
         let means = Means {
             privileges: Privileges::None,
             ld_preload: LdPreload::Taken,
             agent_options: &[],
             no_agent: NoAgent::Because(FIRST_MODEL_ONLY.to_owned()),
         };
-        self.provide(&mut model, means)
+        self.provide(model, means)
     }
 
     /// Plans the load of a model, and tries the ways that the plan allows until one works.
@@ -242,7 +247,9 @@ fn after_exit(config: &Config, status: u8) -> Next {
 
 /// Tells the user that the program starts without a load, and why.
 fn start_alone(config: &Config, cause: &str) -> Next {
-    FirstLine::Alone { cause }.log(config);
+    let line =
+        if config.run.is_companion { FirstLine::UrlKept { cause } } else { FirstLine::Alone { cause } };
+    line.log(config);
     Next::ExecuteAlone
 }
 

@@ -8,6 +8,7 @@
 //! `OSSC_TEST_CELLS=run-url/modelcar,python/update cargo xtask test every_cell` runs the cells that have all values
 //! of one entry. The whole name of a cell selects only that cell.
 
+mod advice;
 mod cell;
 mod entrance;
 mod history;
@@ -46,8 +47,16 @@ fn each_row_of_the_manual_is_what_a_first_start_does_slow() -> anyhow::Result<()
 }
 
 #[test]
+fn each_form_of_a_url_keeps_the_promises_slow() -> anyhow::Result<()> {
+    let examples = ["first/disk/user", "gguf-model/first/memory-with-copy", "gguf-model/update/disk/user"];
+    let mut cells = Cell::url_forms();
+    cells.retain(|cell| examples.iter().any(|values| cell.has_values(values)));
+    run(cells)
+}
+
+#[test]
 fn every_cell_keeps_the_promises_slow() -> anyhow::Result<()> {
-    run(Cell::all())
+    run([Cell::all(), Cell::url_forms()].concat())
 }
 
 /// Runs those of `cells` that [`SELECTION`] selects, and continues after a failure.

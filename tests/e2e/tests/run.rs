@@ -10,6 +10,7 @@ mod differential;
 mod disk_copy;
 mod engines;
 mod first_minute;
+mod gguf_urls;
 mod in_memory;
 mod lifetime;
 mod listings;

@@ -29,7 +29,7 @@ pub enum Error {
     Setting(#[from] SettingError),
     /// No setting names a model, and the command to start names no model that can be loaded.
     #[error("no model to load: {reason}; hint: {advice}")]
-    NoModel { reason: String, advice: &'static str },
+    NoModel { reason: String, advice: String },
     /// The PROGRAM is an engine that reads its URL itself, and no setting could change that.
     #[error("no model to load: {reason}; the engine reads its URL itself")]
     LeftToEngine { reason: String },

@@ -7,8 +7,11 @@
 //! model or the URL of a store. For any other command, it returns the reason why it found no model. The module `merge`
 //! is its caller.
 
+mod apptainer;
 mod arguments;
+mod copies;
 mod engines;
+mod gguf_url;
 mod local_copy;
 mod memory;
 mod models;
@@ -19,10 +22,14 @@ mod spec_types;
 mod start;
 #[cfg(test)]
 mod tests;
+mod url_options;
 
+use std::ffi::OsString;
+
+pub(super) use self::copies::NamedModel;
 use self::engines::LLAMA_CPP;
 pub(super) use self::local_copy::LocalCopy;
-pub(super) use self::models::{NamedModel, NoModel};
+pub(super) use self::models::NoModel;
 use self::nodes::Nodes;
 pub use self::preload::Preload;
 use self::start::{Start, environment, with_home};
@@ -70,6 +77,11 @@ pub(super) enum CacheUse {
 }
 
 impl Program {
+    /// Whether the model to load is a projector, a draft model or an adapter that the command names by a URL.
+    pub(super) fn is_companion(&self) -> bool {
+        self.local_copy.as_ref().is_some_and(|copy| copy.is_companion)
+    }
+
     /// Searches the command and its scripts for signs that the hub's client stays offline.
     pub(super) fn read_scripts(&mut self, flags: &Flags, offline_variables: &[&str]) {
         let command = &flags.command;
@@ -92,7 +104,7 @@ impl Program {
 pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<NamedModel>, NoModel>) {
     let words = command_line::words(&flags.command);
     let start = Start::find(&words, flags.subcommand.is_run(), env);
-    let preload = Preload::of(&words, start.as_ref());
+    let preload = Preload::of(&words, start.as_ref(), env);
     let nodes = Nodes::of(&words, start.as_ref(), env);
     let gpus = if flags.subcommand.is_run() { ossc_sys::gpus::count_discrete() } else { 0 };
     let memory = memory::of(&words, start.as_ref(), env, gpus);
@@ -106,7 +118,7 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
         let env = with_home(rest, environment(wrappers, env));
         let program = Program { env, has_own_client, preload, nodes, memory, ..Program::default() };
-        return (program, Err(NoModel { reason, ..NoModel::default() }));
+        return (program, Err(NoModel::because(reason)));
     };
 
     // If the command names no model, pass an empty name, which yields the weights that the options alone select.
@@ -133,6 +145,20 @@ pub(super) fn find(flags: &Flags, env: &Environment) -> (Program, Result<Vec<Nam
         memory,
     };
     (program, start.models())
+}
+
+/// Returns the *companions* that the PROGRAM names by a URL: its projector, its draft model and its adapters.
+pub(super) fn find_companions(flags: &Flags, env: &Environment) -> Vec<NamedModel> {
+    let words = command_line::words(&flags.command);
+    let start = Start::find(&words, flags.subcommand.is_run(), env);
+    start.map(|start| start.companions()).unwrap_or_default()
+}
+
+/// Whether this command starts a known engine.
+#[must_use]
+pub fn has_known_engine(command: &[OsString]) -> bool {
+    let is_run = true;
+    Start::find(&command_line::words(command), is_run, &Environment::default()).is_some()
 }
 
 /// Explains that the program of this command is not a known engine.

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::config_file::{keep_machine_keys, remove_placeholders, set, take, value_of};
 use super::flags::VARIABLES;
-use super::hub_command::{self, NamedModel, NoModel, Program};
+use super::hub_command::{self, LocalCopy, NamedModel, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
 use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, lenient};
@@ -92,10 +92,15 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let has_model_dir = flags.model_dir.is_some()
         || env.get("MODEL_DIR").is_some()
         || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
-    let chosen_version = ChosenVersion::of(env);
+    // Only the first model has an agent, which is what passes a version on.
+    let chosen_version = if flags.model_index == 0 { ChosenVersion::of(env) } else { None };
     let mut merged = Merged { program, model_count: 1, service_http, chosen_version, ..Merged::default() };
     // `a.over(b)` is `a` if that is given, and otherwise `b`.
-    let mut urls = merged.select_model(flags, urls.over(file_urls.clone()), named, has_model_dir)?;
+    let urls = urls.over(file_urls.clone());
+    let named_url = named.iter().flatten().map(|model| &model.url).next();
+    let main_url = urls.first().or(named_url).cloned();
+    let companions = hub_command::find_companions(flags, env);
+    let mut urls = merged.select_model(flags, urls, named, companions, has_model_dir)?;
     if urls.is_empty() {
         // Use an empty URL, so that the loop below still merges the other settings. The missing URL is reported later.
         urls.push(String::new());
@@ -105,7 +110,9 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     let file_source = file_urls.first().map(parse);
     // If the engine's command names the model by a URL, the engine's variables say which store that URL refers to.
     let env = if merged.program.local_copy.is_some() { &merged.program.env } else { env };
-    let layers = Layers { flags, env, file, path, file_source, sources: urls.iter().map(parse).collect() };
+    let main_source = if merged.program.is_companion() { main_url.as_ref().map(parse) } else { None };
+    let sources = urls.iter().map(parse).collect();
+    let layers = Layers { flags, env, file, path, file_source, main_source, sources };
 
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
         let is_further = index > 0;
@@ -120,11 +127,36 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
         }
     }
 
+    if let Some(copy) = &merged.program.local_copy {
+        adapt_to_copy(&mut merged.settings, copy);
+    }
+
     // For a hub's model, check whether the program's scripts switch the hub's client to offline mode.
     if let Some(clients) = layers.sources.first().and_then(|source| source.kind.hub) {
         merged.program.read_scripts(flags, clients.offline_variables);
     }
     Ok(merged)
+}
+
+/// Overrides the settings that do not fit the files of a URL in the command.
+fn adapt_to_copy(settings: &mut Flags, copy: &LocalCopy) {
+    // These settings are meant for the main model.
+    if copy.is_companion {
+        settings.in_memory = false;
+        settings.copy_dir = None;
+    }
+    // So are the patterns. The URL of a file selects its files by itself.
+    if copy.is_companion || copy.file.is_some() {
+        settings.include.clear();
+        settings.exclude.clear();
+    }
+
+    if let Some(file) = &copy.file
+        && let Some(pattern) = file.series_pattern()
+    {
+        settings.from = vec![file.folder.clone()];
+        settings.include = vec![pattern];
+    }
 }
 
 /// Removes the status address from the file, and returns it.
@@ -158,7 +190,7 @@ fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
 
 impl Merged {
     /// Selects the model to load. `urls` come from the settings, and `named` are the models that the program's command
-    /// names. The settings take precedence.
+    /// names. The settings take precedence. The `companions` of the command, such as adapters, follow either.
     ///
     /// Returns the URLs of the model's sources.
     fn select_model(
@@ -166,43 +198,64 @@ impl Merged {
         flags: &Flags,
         urls: Vec<String>,
         named: Result<Vec<NamedModel>, NoModel>,
+        companions: Vec<NamedModel>,
         has_model_dir: bool,
     ) -> Result<Vec<String>, Error> {
-        if urls.is_empty() && !flags.command.is_empty() {
-            let named = named.map_err(|NoModel { reason, is_final, .. }| {
-                if is_final {
-                    Error::LeftToEngine { reason }
-                } else {
-                    Error::NoModel { reason, advice: advice_for(&flags.command) }
-                }
-            })?;
-            self.model_count = named.len();
-
-            let model = selected_model(named, flags)?;
-            self.named_by = Some(model.argument);
-            self.program.weights = model.weights;
-            self.program.local_copy = model.local_copy;
-            return Ok(vec![model.url]);
-        }
-
+        let is_named_by_command = urls.is_empty() && !flags.command.is_empty();
         // Treat several hub URLs as separate models, each with its own folder in the cache. If a model directory is
         // set, the URLs are the sources of one model instead.
         let are_several_hub_urls = urls.len() > 1 && urls.iter().all(|url| source_url::is_hub_url(url));
-        if flags.subcommand.is_run() && are_several_hub_urls && !has_model_dir {
-            self.model_count = urls.len();
+        let are_separate_models = flags.subcommand.is_run() && are_several_hub_urls && !has_model_dir;
+
+        let main_count = if is_named_by_command {
+            named.as_ref().map_or(0, Vec::len)
+        } else if are_separate_models {
+            urls.len()
+        } else {
+            1
+        };
+        self.model_count = main_count + companions.len();
+
+        if let Some(index) = flags.model_index.checked_sub(main_count)
+            && let Some(companion) = companions.into_iter().nth(index)
+        {
+            return Ok(self.use_named(companion));
+        }
+        if is_named_by_command {
+            let named = named.map_err(|error| no_model_error(error, &flags.command))?;
+            return Ok(self.use_named(selected_model(named, flags)?));
+        }
+        if are_separate_models {
             return Ok(vec![selected_model(urls, flags)?]);
         }
 
-        // The program's command may name the same URL as the settings. Remember that, so that the URL in the command is
-        // later replaced with the folder of the loaded model.
+        // The program's command may name the same URL as the settings, or a file in it. Remember that, so that the URL
+        // in the command is later replaced with a path in the loaded model.
         if let Ok(models) = named
-            && let Some(model) = models.into_iter().next()
-            && urls.iter().any(|url| source_url::is_same(url, &model.url))
+            && let Some(NamedModel { url: named_url, local_copy: Some(copy), .. }) = models.into_iter().next()
         {
-            self.program.source_copy = model.local_copy;
+            let is_loaded = |named: &str| urls.iter().any(|url| source_url::is_same(url, named));
+            if is_loaded(&named_url) || copy.file.as_ref().is_some_and(|file| is_loaded(&file.folder)) {
+                self.program.source_copy = Some(copy);
+            }
         }
         Ok(urls)
     }
+
+    /// Selects a model that the command names, and returns the URL of its only source.
+    fn use_named(&mut self, model: NamedModel) -> Vec<String> {
+        self.named_by = Some(model.argument);
+        self.program.weights = model.weights;
+        self.program.local_copy = model.local_copy;
+        vec![model.url]
+    }
+}
+
+fn no_model_error(NoModel { reason, is_final, advice, .. }: NoModel, command: &[OsString]) -> Error {
+    if is_final {
+        return Error::LeftToEngine { reason };
+    }
+    Error::NoModel { reason, advice: advice.unwrap_or_else(|| advice_for(command).to_owned()) }
 }
 
 /// Whether this command loads a different model than the node's service. The service's model is the one that the
@@ -226,7 +279,7 @@ fn is_beside_service(flags: &Flags, urls: &[String], file_urls: &[String]) -> bo
 fn selected_model<T>(models: Vec<T>, flags: &Flags) -> Result<T, Error> {
     models.into_iter().nth(flags.model_index).ok_or(Error::NoModel {
         reason: "the command names fewer models than when it started".to_owned(),
-        advice: "start it again",
+        advice: "start it again".to_owned(),
     })
 }
 
@@ -258,6 +311,8 @@ struct Layers<'a> {
     path: &'a Path,
     /// The first source in the file.
     file_source: Option<SourceUrl>,
+    /// If the model is a companion, such as an adapter, the first source of the command's main model.
+    main_source: Option<SourceUrl>,
     /// The sources of the model. There is at least one.
     sources: Vec<SourceUrl>,
 }
@@ -276,7 +331,8 @@ impl Layers<'_> {
     fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
         // A setting such as `--endpoint` does not say which store it is for. It applies to the store of the first
         // source.
-        let is_in_first_store = self.sources.first().is_none_or(|first| source.is_in_store_of(first));
+        let first = self.main_source.as_ref().or(self.sources.first());
+        let is_in_first_store = first.is_none_or(|first| source.is_in_store_of(first));
         let mut combined = self.file_for(source, is_in_first_store);
 
         let overrides = self.overrides_for(source, is_in_first_store);

@@ -151,6 +151,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         run: RunSettings {
             model_count: merged.model_count,
             named_by: merged.named_by.clone(),
+            is_companion: program.is_companion(),
             command_with_url: None,
             url_cache,
             chosen_version: merged.chosen_version.clone(),
@@ -177,7 +178,9 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     if let Some(copy) = &program.source_copy {
         config.command = copy.command(&folder);
     } else if let Some(copy) = &program.local_copy {
-        config.run.command_with_url = Some(std::mem::replace(&mut config.command, copy.command(&folder)));
+        let typed = std::mem::replace(&mut config.command, copy.command(&folder));
+        // llama.cpp reads no URL, so its typed command is no alternative to the load.
+        config.run.command_with_url = copy.file.is_none().then_some(typed);
         if config.sources.iter().all(|source| source.include.is_empty()) {
             config.load.weights = Some(program.weights.clone());
         }
@@ -227,9 +230,9 @@ fn place_model(
     let chosen = merged.chosen_version.clone();
 
     // The flag `--model-dir` overrides the cache. The variable MODEL_DIR does not, because many container images set it
-    // for a purpose of their own.
+    // for a purpose of their own. Neither is meant for a companion, such as an adapter.
     if in_cache
-        && flags.model_dir.is_none()
+        && (flags.model_dir.is_none() || program.is_companion())
         && let [source] = sources
     {
         if let Some(chosen) = chosen {

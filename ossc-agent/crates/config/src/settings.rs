@@ -82,13 +82,16 @@ impl AgentSettings {
 /// What the command of the program to start says about its models.
 #[derive(Debug)]
 pub struct RunSettings {
-    /// Number of hub models that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`]
+    /// Number of models that `run` loads, each with its own `Config`; 1 for any other load. [`Flags::model_index`]
     /// selects one.
     pub model_count: usize,
     /// The words of the program's command that name the model. `None` if a setting names the model instead.
     pub named_by: Option<String>,
-    /// The command as the user typed it, if [`Config::command`] has the model directory in place of a URL. This
-    /// original command works without a load.
+    /// Whether this model is a projector, a draft model or an adapter that the command names by a URL.
+    /// [`Config::command`] then has its path, and still has all other URLs.
+    pub is_companion: bool,
+    /// The command as the user typed it, if [`Config::command`] has the model directory in place of a URL, and the
+    /// engine may be able to read that URL itself.
     pub command_with_url: Option<Vec<OsString>>,
     /// Set if the URL in the command has no model directory yet, because `run` has to choose a version first.
     pub url_cache: Option<crate::UrlCache>,

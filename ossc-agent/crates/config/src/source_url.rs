@@ -76,9 +76,22 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
 /// Returns the URL as messages may show it. The password is removed, and so is the query of an HTTP address, because
 /// the query may contain a signature.
 pub(super) fn shown(text: &str) -> String {
-    let has_query = is_http_address(text) || text.contains("sig=");
-    let url = if has_query { text.split('?').next().unwrap_or(text) } else { text };
+    let (url, _) = split_query(text);
     escape_control(&without_password(url))
+}
+
+/// Splits a URL before its query. In most URLs of stores, a `?` belongs to the key, and the query is empty.
+fn split_query(text: &str) -> (&str, &str) {
+    let has_query = is_http_address(text) || text.contains("sig=");
+    let start = if has_query { text.find('?') } else { None };
+    text.split_at(start.unwrap_or(text.len()))
+}
+
+/// The URL of the folder that contains the object of this URL.
+pub(super) fn folder_of(text: &str) -> String {
+    let (url, query) = split_query(text);
+    let folder = url.trim_end_matches(|letter| letter != '/');
+    format!("{folder}{query}")
 }
 
 /// Hides the credentials in `SCHEME://USER:TOKEN@HOST`, a form that users copy from `git clone`.
@@ -110,6 +123,11 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
 /// Whether the URL names a model on a hub.
 pub(super) fn is_hub_url(url: &str) -> bool {
     ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
+}
+
+/// Whether the text is the URL of any source other than a hub. A plain path is no URL.
+pub(super) fn is_store_url(text: &str) -> bool {
+    text.contains("://") && ossc_origin::parse_url(text).is_some_and(|(kind, _)| kind.hub.is_none())
 }
 
 /// Whether the URL is a presigned HTTP address, which has a signature in its query. A load ignores that signature.

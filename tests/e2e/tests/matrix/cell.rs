@@ -92,12 +92,30 @@ dimension! {
 }
 
 dimension! {
-    /// The program behind `run` with a folder. Only the manual's table uses programs other than an engine.
+    /// The program behind `run`. Only the manual's table has other programs than an engine read a folder.
     Program {
         Engine = "engine",
         EngineWithoutLibrary = "engine-without-library",
         Other = "other",
         OtherWithLibrary = "other-with-library",
+        /// llama.cpp with the URL of a split GGUF model.
+        GgufModel = "gguf-model",
+        /// llama.cpp with such a URL as its draft model.
+        GgufDraft = "gguf-draft",
+        /// vLLM with the URL of an adapter.
+        Adapter = "adapter",
+    }
+}
+
+impl Program {
+    /// Whether only [`Cell::url_forms`] has this program.
+    pub(super) fn needs_url(self) -> bool {
+        self.reads_gguf() || self == Self::Adapter
+    }
+
+    /// Whether the shards are GGUF files, and the program reads nothing else.
+    pub(super) fn reads_gguf(self) -> bool {
+        matches!(self, Self::GgufModel | Self::GgufDraft)
     }
 }
 
@@ -129,6 +147,25 @@ impl Cell {
         }
 
         cells.retain(|cell| cell.why_impossible().is_none());
+        cells
+    }
+
+    /// The cells of a bucket's URL in another form than as the folder of vLLM's model.
+    pub(super) fn url_forms() -> Vec<Self> {
+        // No other entrance chooses the same files, so none leaves a copy for these.
+        let has_forms = |cell: &Self| {
+            cell.has_values("run-url/bucket")
+                && !matches!(cell.history, History::OtherEntrance | History::Image)
+        };
+
+        let mut cells = Vec::new();
+        for cell in Self::all().into_iter().filter(has_forms) {
+            cells.push(Self { program: Program::GgufModel, ..cell });
+            // `--in-memory` applies only to the main model.
+            if cell.place == Place::Disk {
+                cells.extend([Program::GgufDraft, Program::Adapter].map(|program| Self { program, ..cell }));
+            }
+        }
         cells
     }
 

@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use super::cell::{Cell, Entrance, History, Place, Program, User};
-use super::model::{TRAINER_FILE, Version};
+use super::model::{FIRST_GGUF_SHARD, SHARDS, TRAINER_FILE, Version};
 use super::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, retry};
 use super::volume::Mount;
 
@@ -46,6 +46,7 @@ pub(super) fn wanted_files(cell: Cell) -> impl Iterator<Item = &'static str> {
         .iter()
         .map(|file| file.name)
         .filter(move |name| !is_for_engine || *name != TRAINER_FILE)
+        .filter(move |name| !cell.program.reads_gguf() || SHARDS.contains(name))
 }
 
 /// Does what an administrator does once for the entrance of this cell.
@@ -91,13 +92,17 @@ fn program_command(node: &Node, cell: Cell, mount: Option<&Mount>) -> Command {
 
     let run = |model: &str| {
         let options = options(node, cell);
-        let name = if matches!(cell.program, Program::Other | Program::OtherWithLibrary) {
-            "server"
-        } else {
-            "vllm"
+        let file = format!("{model}{FIRST_GGUF_SHARD}");
+        let adapter = format!("sql={model}");
+        let program: &[&str] = match cell.program {
+            Program::Engine | Program::EngineWithoutLibrary => &["vllm", "serve", model],
+            Program::Other | Program::OtherWithLibrary => &["server", "serve", model],
+            Program::GgufModel => &["llama-server", "-m", &file],
+            Program::GgufDraft => &["llama-server", "-md", &file, "-m", "/base.gguf"],
+            Program::Adapter => &["vllm", "serve", "/base", "--lora-modules", &adapter],
         };
         let options = Vec::from_iter(options.iter().map(String::as_str));
-        with(cell.user, &[&["ossc-agent", "run"], &options[..], &[name, "serve", model]].concat())
+        with(cell.user, &[&["ossc-agent", "run"], &options[..], program].concat())
     };
 
     let download = |target: &str| {

@@ -26,6 +26,9 @@ pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
     let row = Row::of(cell)?;
     let node = Node::new(cell.source)?;
     entrance::prepare(&node, cell)?;
+    if cell.program.reads_gguf() {
+        node.source.add_gguf_series()?;
+    }
     if cell.place == Place::MemoryWithoutRoom {
         node.fill_disk()?;
     }

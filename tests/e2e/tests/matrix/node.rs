@@ -238,7 +238,7 @@ fn home(user: User) -> &'static Path {
     Path::new(if user == User::Root { "/run/home/root" } else { "/run/home/user" })
 }
 
-/// Installs ossc, its Python package, and the program as the engine `vllm` and as `server`, which ossc does not know.
+/// Installs ossc, its Python package, and the program as two engines and as `server`, which ossc does not know.
 fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     let site = Path::new(SITE);
     for folder in ["bin", "ossc_agent-0.dist-info"] {
@@ -249,6 +249,7 @@ fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     run(Command::new("cp").arg("-r").arg(package).arg(site.join("ossc_agent")))?;
 
     install_script("vllm", include_str!("program.py"))?;
+    install_script("llama-server", include_str!("program.py"))?;
     install_script("server", include_str!("program.py"))
 }
 

@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::cell::{Cell, Entrance, History};
 use super::entrance::{Start, wanted_files};
-use super::model::{SHARD_BYTES, SHARDS, Version};
+use super::model::{GGUF_SERIES, SHARD_BYTES, SHARDS, Version};
 use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
 use super::volume;
@@ -264,7 +264,13 @@ impl<'a> Oracle<'a> {
         };
         let url = self.node.source.url();
         let has_folder = cell.has_model_dir() || cell.entrance == Entrance::Volume;
-        let model: &[&str] = if has_folder { &["--from", &url, "--model-dir", &folder] } else { &[&url] };
+        let model: &[&str] = if has_folder {
+            &["--from", &url, "--model-dir", &folder]
+        } else if cell.program.reads_gguf() {
+            &[&url, "--include", GGUF_SERIES]
+        } else {
+            &[&url]
+        };
 
         // Only reading finds the damage in a file of a hub's client. Elsewhere `--deep` could change what the next
         // start does.

@@ -2,6 +2,9 @@
 
 Usage: program.py [serve MODEL]. MODEL is a folder or the name of a hub's model, and MODEL_DIR by default. FILES has the
 names of the files. With PYTHON_LOADS, the package ossc_agent downloads that URL first. Each report is a line of JSON.
+
+With `--lora-modules NAME=FOLDER`, it reads only that folder. As `llama-server OPTION FILE`, it reads the shards beside
+FILE, whose names end in `.gguf`.
 """
 
 import json
@@ -12,6 +15,11 @@ import sys
 import zlib
 
 role, model = sys.argv[1:3] or ["serve", os.environ["MODEL_DIR"]]
+suffix = ".gguf" if __file__.endswith("llama-server") else ".safetensors"
+if role.startswith("-"):
+    role, model = "serve", os.path.dirname(model)
+if "--lora-modules" in sys.argv:
+    model = sys.argv[-1].partition("=")[2]
 
 
 def report(event, **fields):
@@ -32,11 +40,12 @@ def read_model():
     """Returns the folder. Weights are mapped, as safetensors does it."""
     sums = {}
     for name in os.environ["FILES"].split():
-        path = locate(name)
+        stored_name = name.replace(".safetensors", suffix)
+        path = locate(stored_name)
         with open(path, "rb") as file:
             is_weights = name.endswith(".safetensors")
             sums[name] = zlib.crc32(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) if is_weights else file.read())
-            folder = os.path.normpath(path.removesuffix(name))
+            folder = os.path.normpath(path.removesuffix(stored_name))
             if role == "serve" and "00001-of" in name:
                 report("first_shard_read", folder=folder, device=os.fstat(file.fileno()).st_dev)
     report(f"{role}_done", sums=sums, folder=folder)

@@ -28,6 +28,8 @@ const DAMAGED_BYTE: u64 = 300_000;
 pub(super) struct Source {
     kind: SourceKind,
     version: std::cell::Cell<Version>,
+    /// Whether the keys of the shards end in `.gguf`.
+    has_gguf_keys: std::cell::Cell<bool>,
     backend: Backend,
 }
 
@@ -85,7 +87,7 @@ impl Source {
     }
 
     fn with_backend(kind: SourceKind, backend: Backend) -> anyhow::Result<Self> {
-        let source = Self { kind, version: Version::One.into(), backend };
+        let source = Self { kind, version: Version::One.into(), has_gguf_keys: false.into(), backend };
         source.publish(Version::One)?;
         Ok(source)
     }
@@ -124,6 +126,12 @@ impl Source {
                 vec![("DOCKER_AUTH_CONFIG", json!({"auths": {endpoint: keys}}).to_string())]
             }
         }
+    }
+
+    /// Stores the shards again as a split GGUF model. All later changes and faults apply to that model.
+    pub(super) fn add_gguf_series(&self) -> anyhow::Result<()> {
+        self.has_gguf_keys.set(true);
+        self.publish(Version::One)
     }
 
     /// Replaces the model at once, and ends any trouble.
@@ -232,10 +240,12 @@ impl Source {
             _ => ("", &FILES[version]),
         };
 
-        let copy = |stored: &Stored| Stored {
-            file: stored.file,
-            key: format!("{prefix}{}", stored.key),
-            object: stored.object.clone(),
+        let copy = |stored: &Stored| {
+            let key = match stored.key.strip_suffix(".safetensors") {
+                Some(stem) if self.has_gguf_keys.get() => format!("{prefix}{stem}.gguf"),
+                _ => format!("{prefix}{}", stored.key),
+            };
+            Stored { file: stored.file, key, object: stored.object.clone() }
         };
         Ok(objects.iter().map(copy).collect())
     }

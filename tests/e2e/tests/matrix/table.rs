@@ -84,10 +84,10 @@ fn words(cell: Cell) -> [&'static str; 4] {
         (Entrance::Download, _) => "`download URL DIR`",
         (Entrance::DownloadCache, _) => "`download --cache URL`",
         (Entrance::Python, _) => "Python",
-        (Entrance::RunFolder, Program::Engine) => "`run ENGINE DIR`",
         (Entrance::RunFolder, Program::EngineWithoutLibrary) => "`run --ld-preload off ENGINE DIR`",
         (Entrance::RunFolder, Program::Other) => "`run PROGRAM DIR`",
         (Entrance::RunFolder, Program::OtherWithLibrary) => "`run --ld-preload on PROGRAM DIR`",
+        (Entrance::RunFolder, _) => "`run ENGINE DIR`",
         (Entrance::RunUrl, _) => "`run ENGINE URL`",
         (Entrance::RunHub, _) => "`run ENGINE ORG/NAME`",
         (Entrance::Connector, _) => "the Connector's line",
@@ -115,7 +115,8 @@ pub(super) fn examples() -> anyhow::Result<Vec<Cell>> {
     let mut examples: Vec<(Row, Cell)> = Vec::new();
     for cell in Cell::all().into_iter().filter(|cell| cell.history == History::First) {
         let programs = if cell.entrance == Entrance::RunFolder { Program::ALL } else { &[Program::Engine] };
-        for cell in programs.iter().map(|&program| Cell { program, ..cell }) {
+        let programs = programs.iter().filter(|program| !program.needs_url());
+        for cell in programs.map(|&program| Cell { program, ..cell }) {
             let row = Row::of(cell)?;
             let command = words(cell)[0];
             let is_covered =

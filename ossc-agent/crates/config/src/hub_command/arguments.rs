@@ -44,7 +44,7 @@ pub(super) struct Arguments {
 }
 
 /// Normalizes the name of an option: engines accept `_` for `-`.
-fn option_name(word: &str) -> String {
+pub(super) fn option_name(word: &str) -> String {
     word.replace('_', "-")
 }
 

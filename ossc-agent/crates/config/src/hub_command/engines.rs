@@ -39,6 +39,12 @@ pub(super) struct Engine {
     /// The prefixes of the model URLs that the engine also accepts as `--served-model-name`. An empty prefix matches
     /// every URL. The list is empty if the engine accepts no model URL.
     pub(super) served_urls: Names,
+    /// The option that names the model's file, for an engine that reads a file and not a folder.
+    pub(super) model_file: Option<UrlOption>,
+    /// The settings that name such a model in the engine's API.
+    pub(super) alias: Names,
+    /// The options that name a projector, a draft model or adapters, and for which ossc copies a URL.
+    pub(super) companions: &'static [UrlOption],
     /// Whether the engine downloads without huggingface_hub, and so ignores the locks of that client.
     pub(super) has_own_client: bool,
     /// How the engine uses host memory, unless all weights go to a discrete GPU.
@@ -48,6 +54,30 @@ pub(super) struct Engine {
     pub(super) gpu_layers: Option<Names>,
     /// Selects the weights that the engine reads, given its options and the `TAG` of a model name `ORG/NAME:TAG`.
     pub(super) weights: fn(&Arguments, Option<&str>) -> Weights,
+}
+
+/// An option in which the user may write a URL in place of a path.
+pub(super) struct UrlOption {
+    /// Its spellings. The last one is that of [`Engine::option_variables`].
+    pub(super) names: Names,
+    pub(super) syntax: ValueSyntax,
+}
+
+/// What follows a [`UrlOption`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ValueSyntax {
+    /// The path of a GGUF file.
+    File,
+    /// Such paths, separated by commas. Each may end in `:SCALE`.
+    FileList,
+    /// A word for each adapter: `NAME=FOLDER`, `FOLDER`, or a JSON object with the folder at this key.
+    Adapters { path_key: &'static str },
+}
+
+impl UrlOption {
+    pub(super) fn long_name(&self) -> &'static str {
+        self.names.last().copied().unwrap_or_default()
+    }
 }
 
 /// The default values for an entry of [`ENGINES`].
@@ -66,6 +96,9 @@ const DEFAULTS: Engine = Engine {
     other_places: &[],
     modelscope: ("", &[]),
     served_urls: &[],
+    model_file: None,
+    alias: &[],
+    companions: &[],
     has_own_client: false,
     // On a GPU with unified memory, vLLM (`utils/mem_utils.py`) and SGLang (`srt/utils/device.py`) treat `MemAvailable`
     // as the GPU's memory. So the engine may take all free host memory.
@@ -81,6 +114,11 @@ const VLLM: Engine = Engine {
     variables: &[("--hf-token", "HF_TOKEN"), ("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
     served_urls: &[""],
+    // `LoRAParserAction` in `entrypoints/openai/cli_args.py`.
+    companions: &[UrlOption {
+        names: &["--lora-modules"],
+        syntax: ValueSyntax::Adapters { path_key: "path" },
+    }],
     weights: |arguments, tag| {
         gguf(tag).unwrap_or_else(|| by_load_format(arguments, &["auto"], Weights::Consolidated))
     },
@@ -96,12 +134,16 @@ const SGLANG: Engine = Engine {
     // Only these URLs are usable as a served name. In any other served name, SGLang reads the text after a colon as the
     // name of an adapter.
     served_urls: &["s3://", "gs://", "az://"],
+    companions: &[UrlOption {
+        names: &["--lora-paths"],
+        syntax: ValueSyntax::Adapters { path_key: "lora_path" },
+    }],
     weights: |arguments, _| by_load_format(arguments, &["auto", "safetensors"], Weights::AllSafetensors),
     ..DEFAULTS
 };
 /// The settings of llama.cpp, from its `common/arg.cpp` and `common/common.cpp`.
 pub(super) const LLAMA_CPP: Engine = Engine {
-    programs: &["llama-server", "llama-cli"],
+    programs: &["llama-server"],
     model: &["-hf", "-hfr", "--hf-repo"],
     draft: &["-hfd", "-hfrd", "--hf-repo-draft", "--spec-draft-hf"],
     variables: &[("-hft", "HF_TOKEN"), ("--hf-token", "HF_TOKEN"), ("MODEL_ENDPOINT", "HF_ENDPOINT")],
@@ -111,6 +153,15 @@ pub(super) const LLAMA_CPP: Engine = Engine {
         ("LLAMA_ARG_MODEL", "--model"),
         ("LLAMA_ARG_MMPROJ", "--mmproj"),
         ("LLAMA_ARG_SPEC_DRAFT_HF_REPO", "--spec-draft-hf"),
+        ("LLAMA_ARG_SPEC_DRAFT_MODEL", "--spec-draft-model"),
+    ],
+    model_file: Some(UrlOption { names: &["-m", "--model"], syntax: ValueSyntax::File }),
+    alias: &["--alias", "-a", "LLAMA_ARG_ALIAS"],
+    companions: &[
+        UrlOption { names: &["-mm", "--mmproj"], syntax: ValueSyntax::File },
+        UrlOption { names: &["-md", "--model-draft", "--spec-draft-model"], syntax: ValueSyntax::File },
+        UrlOption { names: &["--lora", "--lora-scaled"], syntax: ValueSyntax::FileList },
+        UrlOption { names: &["--control-vector", "--control-vector-scaled"], syntax: ValueSyntax::FileList },
     ],
     offline: &["--offline", "LLAMA_OFFLINE", "LLAMA_ARG_OFFLINE"],
     other_places: &["-m", "--model", "LLAMA_CACHE"],
@@ -149,8 +200,11 @@ pub(super) static ENGINES: &[Engine] = &[
     Engine { programs: &["sglang"], subcommands: &["serve"], is_positional: true, ..SGLANG },
     Engine { programs: &["sglang.launch_server"], ..SGLANG },
     LLAMA_CPP,
+    // Only the server accepts an alias.
+    Engine { programs: &["llama-cli"], alias: &[], ..LLAMA_CPP },
     // The combined program of llama.cpp, from its `app/llama.cpp`.
-    Engine { programs: &["llama"], subcommands: &["serve", "server", "cli", "client"], ..LLAMA_CPP },
+    Engine { programs: &["llama"], subcommands: &["serve", "server"], ..LLAMA_CPP },
+    Engine { programs: &["llama"], subcommands: &["cli", "client"], alias: &[], ..LLAMA_CPP },
     Engine {
         programs: &["text-generation-launcher", "tgi-entrypoint.sh"],
         model: &["--model-id", "MODEL_ID"],

@@ -1,46 +1,40 @@
-//! Rewrites an engine's command to name a local folder instead of an object store URL.
+//! Rewrites an engine's command to name a local path instead of an object store URL.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
+use super::apptainer::Apptainer;
+use super::gguf_url::GgufUrl;
 use super::start::Start;
+use super::url_options::{Mention, PATH_MARK, Word};
 use crate::source_url;
 
 /// The option of vLLM and SGLang that sets the model's name in their API. It lets API clients keep using the URL as the
 /// name.
-const SERVED_NAME: &str = "--served-model-name";
+pub(super) const SERVED_NAME: &str = "--served-model-name";
 /// The URLs that vLLM and SGLang can read by themselves, through Run:ai's streamer.
 const STREAMED_URLS: [&str; 3] = ["s3://", "gs://", "az://"];
 
-/// A command in which a folder replaces a URL.
+/// A command in which a local path replaces one URL.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
 pub(crate) struct LocalCopy {
+    /// The path is filled in later, by [`Self::command`].
     words: Vec<Word>,
+    /// If Apptainer starts the engine, the position among `words` at which it takes options.
+    apptainer_options: Option<usize>,
+    /// Set if the URL names a file of llama.cpp, which reads no URL itself. Otherwise the path is a folder.
+    pub(crate) file: Option<GgufUrl>,
+    /// Whether the URL names a projector, a draft model or an adapter, and not the command's model.
+    pub(crate) is_companion: bool,
     /// Whether the engine could also read the model directly from the original URL.
     pub(crate) can_stream: bool,
 }
 
-/// A word of the rewritten command.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-struct Word {
-    text: String,
-    /// Whether the folder's path is appended to `text`. The path is filled in later, by [`LocalCopy::command`].
-    has_folder: bool,
-}
-
-impl Word {
-    fn literal(text: String) -> Self {
-        Self { text, has_folder: false }
-    }
-
-    fn before_folder(text: String) -> Self {
-        Self { text, has_folder: true }
-    }
-}
-
 impl LocalCopy {
-    pub(super) fn new(start: &Start<'_>, url: &str) -> Self {
+    /// Replaces the URL of the model's folder, wherever the engine's arguments have it.
+    pub(super) fn of_folder(start: &Start<'_>, url: &str) -> Self {
         let mut words = Vec::new();
+        let mut has_path = false;
         // Whether the current word belongs to `--served-model-name`. A URL there is only a name, so it is not replaced.
         let mut is_served_name = false;
         for (at, word) in start.words.iter().enumerate() {
@@ -52,44 +46,108 @@ impl LocalCopy {
             let is_engine_argument = at > start.wrappers.len();
             match before_url {
                 Some(head) if is_engine_argument && !is_served_name => {
-                    words.push(Word::before_folder(head.to_owned()));
+                    words.push(Word::Text(format!("{head}{PATH_MARK}")));
+                    has_path = true;
                 }
-                // A `sh -c` command has been rewritten to start with env(1). Drop its `exec`, because that is a shell
-                // builtin, which env(1) cannot run.
-                _ if word == "exec" && ends_in_env(&words) => {}
-                _ => words.push(Word::literal(word.clone())),
+                _ => words.push(Word::Text(word.clone())),
             }
         }
 
         // If no word contains the URL, it comes from the engine's `--config` file. Override that file by appending the
         // engine's model option.
-        if !words.iter().any(|word| word.has_folder)
-            && let Some(option) = start.engine.model.first()
-        {
-            words.push(Word::before_folder(format!("{option}=")));
+        if !has_path && let Some(option) = start.engine.model.first() {
+            words.push(Word::Text(format!("{option}={PATH_MARK}")));
         }
 
         let is_served_url = start.engine.served_urls.iter().any(|prefix| url.starts_with(prefix));
         if is_served_url && !start.arguments.has(SERVED_NAME) {
-            words.push(Word::literal(format!("{SERVED_NAME}={}", source_url::shown(url))));
+            words.push(Word::Text(format!("{SERVED_NAME}={}", source_url::shown(url))));
         }
 
         let can_stream = STREAMED_URLS.iter().any(|scheme| url.starts_with(scheme));
-        Self { words, can_stream }
+        Self { can_stream, ..Self::new(start, words) }
     }
 
-    /// The command that reads the model from this folder.
+    /// Replaces the URL of the model's file.
+    pub(super) fn of_file(start: &Start<'_>, mention: &Mention, file: GgufUrl) -> Self {
+        let mut words = replace(start, mention);
+
+        // llama.cpp takes no `--option=VALUE`, so the option and its value are two words.
+        let alias = start.engine.alias;
+        if let (Some(option), None) = (alias.first(), start.setting(alias)) {
+            words.push(Word::Text((*option).to_owned()));
+            words.push(Word::Text(source_url::shown(&mention.url)));
+        }
+        Self { file: Some(file), ..Self::new(start, words) }
+    }
+
+    /// Replaces the URL of a companion.
+    pub(super) fn of_companion(start: &Start<'_>, mention: &Mention, file: Option<GgufUrl>) -> Self {
+        Self { file, is_companion: true, ..Self::new(start, replace(start, mention)) }
+    }
+
+    /// `words` begin with the wrappers of `start`.
+    fn new(start: &Start<'_>, mut words: Vec<Word>) -> Self {
+        // A `sh -c` command has been rewritten to start with env(1). Drop its `exec`, because that is a shell builtin,
+        // which env(1) cannot run.
+        let mut wrappers = start.wrappers.to_vec();
+        if let Some(at) =
+            (0..wrappers.len()).find(|at| wrappers[*at] == "exec" && ends_in_env(&wrappers[..*at]))
+        {
+            wrappers.remove(at);
+            words.remove(at);
+        }
+
+        let apptainer_options = Apptainer::find(&wrappers, &start.env).map(|call| call.options_start);
+        Self { words, apptainer_options, file: None, is_companion: false, can_stream: false }
+    }
+
+    /// The command that reads the files in this folder.
     pub(crate) fn command(&self, folder: &Path) -> Vec<OsString> {
-        let expand = |word: &Word| {
-            let tail = if word.has_folder { folder.as_os_str() } else { "".as_ref() };
-            OsString::from_iter([word.text.as_ref(), tail])
+        let path = match &self.file {
+            Some(file) => folder.join(&file.name),
+            None => folder.to_owned(),
         };
-        self.words.iter().map(expand).collect()
+        let mut command: Vec<_> = self.words.iter().map(|word| fill_in(word, &path)).collect();
+
+        // The container may lack the folder, so have it mounted. `--bind` cannot express a comma or a colon in a path.
+        if let Some(at) = self.apptainer_options
+            && !folder.to_string_lossy().contains([',', ':'])
+        {
+            command.insert(at, OsString::from_iter([OsStr::new("--bind="), folder.as_os_str()]));
+        }
+        command
+    }
+}
+
+/// The words of the command, with the path in place of one URL.
+fn replace(start: &Start<'_>, mention: &Mention) -> Vec<Word> {
+    let mut words: Vec<_> = start.words.iter().cloned().map(Word::Text).collect();
+    let replacement = mention.replacement.clone();
+
+    match mention.position {
+        Some(at) => words[at] = replacement,
+        // An environment variable has the URL, and the option overrides it.
+        None => words.extend([Word::Text(mention.option.to_owned()), replacement]),
+    }
+    words
+}
+
+fn fill_in(word: &Word, path: &Path) -> OsString {
+    match word {
+        Word::Text(text) => match text.split_once(PATH_MARK) {
+            Some((head, tail)) => OsString::from_iter([OsStr::new(head), path.as_os_str(), OsStr::new(tail)]),
+            None => text.into(),
+        },
+        Word::Json(text) => {
+            let quoted = |text: &str| serde_json::Value::from(text).to_string();
+            text.replace(&quoted(PATH_MARK), &quoted(&path.to_string_lossy())).into()
+        }
     }
 }
 
 /// Whether the words end with `env`, followed only by assignments such as `NAME=VALUE`. env(1) would then run the next
 /// word as a program.
-fn ends_in_env(words: &[Word]) -> bool {
-    words.iter().rfind(|word| !word.text.contains('=')).is_some_and(|word| word.text == "env")
+fn ends_in_env(words: &[String]) -> bool {
+    words.iter().rfind(|word| !word.contains('=')).is_some_and(|word| word == "env")
 }

@@ -3,24 +3,23 @@
 //! Sometimes a load would be useless, because the engine would not read the loaded files. The functions then return a
 //! [`NoModel`] with the reason.
 
+use std::fs::File;
 use std::path::Path;
 
-use super::local_copy::LocalCopy;
-use super::start::Start;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+
+use super::apptainer::{Apptainer, Isolation};
+use super::copies::NamedModel;
+use super::gguf_url::GgufUrl;
+use super::local_copy::SERVED_NAME;
+use super::start::{Start, names_cache};
 use crate::source_url;
 use ossc_base::text::escape_control;
 use ossc_spec::Weights;
+use ossc_sys::file::FileSystem;
 
-/// A model that the command line of the user's program (the PROGRAM of `run`) names.
-pub(crate) struct NamedModel {
-    /// The URL of the model, in the form that `--from` takes.
-    pub(crate) url: String,
-    /// The words of the command that name the model, for the log.
-    pub(crate) argument: String,
-    pub(crate) weights: Weights,
-    /// How to point the command to a local folder. It is set if the command names the model by an object store URL.
-    pub(crate) local_copy: Option<LocalCopy>,
-}
+/// The characters of a path that are percent-encoded in a `file://` URL.
+const ESCAPED_IN_URL: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
 /// Why a PROGRAM has no model to load.
 #[derive(Debug, Default)]
@@ -31,34 +30,86 @@ pub(crate) struct NoModel {
     /// Whether the command names a model that only the engine itself can read. No option of ossc would help then, so
     /// the error gives no advice.
     pub(crate) is_final: bool,
+    /// What the user can do, if the general advice does not fit.
+    pub(crate) advice: Option<String>,
+}
+
+impl NoModel {
+    pub(super) fn because(reason: String) -> Self {
+        Self { reason, ..Self::default() }
+    }
 }
 
 impl Start<'_> {
     /// The models that the command names, the main model first.
     pub(super) fn models(&self) -> Result<Vec<NamedModel>, NoModel> {
         let Self { program, engine, .. } = self;
-        let no_name = |reason| NoModel { reason: format!("{program} {reason}"), ..NoModel::default() };
+        if let Some(model) = self.file_model()? {
+            return Ok(vec![model]);
+        }
+
+        let no_name = |reason| NoModel::because(format!("{program} {reason}"));
         let (named, argument) = self.named().map_err(no_name)?;
 
         // If the name is an object store URL and the engine accepts such URLs, ossc copies the model to a local folder.
         // Any other name is treated as the name of a model on a hub.
-        let main = match ossc_origin::parse_url(named) {
-            Some((kind, _))
-                if kind.hub.is_none() && named.contains("://") && !engine.served_urls.is_empty() =>
-            {
-                self.copied_model(named).map_err(|reason| NoModel {
-                    reason,
-                    is_hub_model: false,
-                    is_final: self.is_run,
-                })?
-            }
-            _ => self.model(named, &argument, engine.revision)?,
+        let main = if source_url::is_store_url(named) && !engine.served_urls.is_empty() {
+            let left_to_engine = |reason| NoModel { is_final: self.is_run, ..NoModel::because(reason) };
+            self.copied_folder(named).map_err(left_to_engine)?
+        } else {
+            self.model(named, &argument, engine.revision)?
         };
         let draft = self.draft_model(named);
 
         let mut models = vec![main];
         models.extend(draft);
         Ok(models)
+    }
+
+    /// The model whose file a URL names, as in `llama-server -m URL`. Fails if the file is on a shared file system.
+    fn file_model(&self) -> Result<Option<NamedModel>, NoModel> {
+        // Beside a hub's model, the option says where the engine stores that model.
+        let (Some(option), None) = (&self.engine.model_file, self.setting(self.engine.model)) else {
+            return Ok(None);
+        };
+
+        if let Some(mention) = self.mentions(option).pop() {
+            return self.copied_file(&mention).map(Some).map_err(NoModel::because);
+        }
+        match self.values(option).pop().and_then(|path| self.on_share(path.text)) {
+            Some(error) => Err(error),
+            None => Ok(None),
+        }
+    }
+
+    /// If the model is on a shared file system, and its URL would make ossc copy it, returns the error that says so.
+    fn on_share(&self, path: &str) -> Option<NoModel> {
+        let Self { engine, arguments, .. } = self;
+        let absolute = std::path::absolute(path).ok()?;
+        // Opening anything else, such as a named pipe, could block.
+        let has_right_type = if engine.model_file.is_some() { absolute.is_file() } else { absolute.is_dir() };
+        if !has_right_type || !File::open(&absolute).and_then(FileSystem::of).ok()?.is_shared() {
+            return None;
+        }
+
+        let url = format!("file://{}", utf8_percent_encode(absolute.to_str()?, ESCAPED_IN_URL));
+        let name_option = if engine.model_file.is_some() {
+            GgufUrl::parse(&url)?;
+            None
+        } else if engine.served_urls.is_empty() || self.copied_folder(&url).is_err() {
+            return None;
+        } else {
+            Some(SERVED_NAME).filter(|option| !arguments.has(option))
+        };
+
+        let path = escape_control(path);
+        let naming = name_option.map(|option| format!(", and keep its name with {option} {path}"));
+        let advice = format!(
+            "to have it copied to this machine while the program starts, write {url} in its place{}",
+            naming.unwrap_or_default()
+        );
+        let reason = format!("{path} is a path on a shared file system");
+        Some(NoModel { advice: Some(advice), ..NoModel::because(reason) })
     }
 
     /// The draft model of speculative decoding, if it differs from the main model and can be loaded.
@@ -85,13 +136,14 @@ impl Start<'_> {
     /// model's revision.
     fn model(&self, named: &str, argument: &str, revision: &[&'static str]) -> Result<NamedModel, NoModel> {
         let Self { program, engine, .. } = self;
-        let not_on_hub =
-            |reason: &str| NoModel { reason: escape_control(reason), is_hub_model: false, is_final: false };
+        let not_on_hub = |reason: &str| NoModel::because(escape_control(reason));
         let not_cached = |reason: &str| NoModel { is_hub_model: true, ..not_on_hub(reason) };
 
         let (name, weights) = self.split_tag(named);
         if engine.takes_paths && Path::new(name).exists() {
-            return Err(not_on_hub(&format!("{name} is a local path")));
+            return Err(self
+                .on_share(name)
+                .unwrap_or_else(|| not_on_hub(&format!("{name} is a local path"))));
         }
         let without_revision = name.split('@').next().unwrap_or(name);
         if !source_url::is_repository(without_revision) {
@@ -101,6 +153,12 @@ impl Start<'_> {
 
         if let Some(reason) = self.reason_to_bypass_cache() {
             return Err(not_cached(&reason));
+        }
+        if self.is_cache_outside_of_container() {
+            let advice =
+                "start `ossc-agent run` inside the container, or add --from if the container has the cache";
+            let reason = "with these options, the container may not find this machine's cache of the hub";
+            return Err(NoModel { advice: Some(advice.to_owned()), ..not_cached(reason) });
         }
         let is_modelscope = self.uses_modelscope();
         if is_modelscope && self.arguments.has("--download-dir") {
@@ -117,66 +175,20 @@ impl Start<'_> {
         Ok(NamedModel { url, argument: format!("{program} {argument}"), weights, local_copy: None })
     }
 
-    /// Returns the model that a store's URL names. The error explains why the engine has to read that URL itself.
-    fn copied_model(&self, url: &str) -> Result<NamedModel, String> {
-        let Self { program, engine, arguments, .. } = self;
-        let has_draft_url = self.setting(engine.draft).is_some_and(|(_, draft)| draft.contains("://"));
-        let format = arguments.value("--load-format");
-
-        if !self.is_run {
-            return Err("only `ossc-agent run` takes a URL from the command".to_owned());
-        }
-        if self.has_ray_workers() {
-            return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
-        }
-        if format == Some("remote") || (format.is_none() && arguments.has("--model-loader-extra-config")) {
-            // ossc would replace the URL with a folder, and that would break this command. For a URL, vLLM chooses its
-            // streaming loader, to which the extra settings belong. For a folder, it chooses its default loader, which
-            // refuses these settings.
-            return Err(format!(
-                "with these options, {program} reads no folder; --load-format runai_streamer does"
-            ));
-        }
-        if has_draft_url && format.is_none_or(|format| format == "auto") {
-            // The draft model uses the main model's loader. Once the main model is a folder, that is the default
-            // loader, which cannot read the draft model's URL.
-            return Err(format!(
-                "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
-            ));
-        }
-
-        // ossc loads a URL into a folder that is private to this user and this machine, so an engine that runs as
-        // another user or on another machine could not read that folder.
-        if let Some(wrapper) = self.nonlocal_wrapper() {
-            return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
-        }
-        if let Some(reason) = self.reason_to_bypass_cache() {
-            return Err(reason);
-        }
-        source_url::parse(url).map_err(|error| error.to_string())?;
-
-        let argument = format!("{program} {}", source_url::shown(url));
-        let local_copy = LocalCopy::new(self, url);
-        let weights = (engine.weights)(arguments, None);
-        Ok(NamedModel { url: url.to_owned(), argument, weights, local_copy: Some(local_copy) })
-    }
-
     /// Returns the reason why the engine would not read the model from the cache, if there is one.
     fn reason_to_bypass_cache(&self) -> Option<String> {
-        let Self { program, engine, arguments, .. } = self;
         if let Some(wrapper) = self.foreign_wrapper() {
             return Some(format!("{wrapper} may start the engine as another user, or with another cache"));
         }
-        if let Some(option) =
-            ["--help", "-h", "--version"].into_iter().find(|option| arguments.is_given(option))
-        {
-            return Some(format!("{option} reads no weights"));
-        }
-        if arguments.value("--load-format") == Some("dummy") {
-            return Some("--load-format dummy reads no weights".to_owned());
-        }
+        self.reason_to_read_no_weights().or_else(|| self.reason_for_other_place())
+    }
 
-        let (setting, _) = self.setting(engine.other_places)?;
-        Some(format!("with {setting}, {program} does not read the cache of the hub"))
+    /// Whether Apptainer hides the hub's cache from the engine, or the variable that names it.
+    fn is_cache_outside_of_container(&self) -> bool {
+        match Apptainer::find(self.wrappers, &self.env).map(|call| call.isolation) {
+            Some(Isolation::Home) => self.is_run,
+            Some(Isolation::Environment) => self.is_run && names_cache(&self.env),
+            Some(Isolation::None) | None => false,
+        }
     }
 }

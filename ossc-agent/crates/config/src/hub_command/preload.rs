@@ -5,6 +5,7 @@
 
 use std::ffi::OsString;
 
+use super::apptainer::{Apptainer, Isolation};
 use super::nodes::is_ray_start;
 use super::start::{Start, environment};
 use crate::Environment;
@@ -37,10 +38,11 @@ impl Preload {
     pub fn from_command(command: &[OsString]) -> Self {
         let words = command_line::words(command);
         let is_run = true;
-        Self::of(&words, Start::find(&words, is_run, &Environment::default()).as_ref())
+        let env = Environment::default();
+        Self::of(&words, Start::find(&words, is_run, &env).as_ref(), &env)
     }
 
-    pub(super) fn of(words: &[String], start: Option<&Start<'_>>) -> Self {
+    pub(super) fn of(words: &[String], start: Option<&Start<'_>>, env: &Environment) -> Self {
         let (wrappers, rest) = command_line::split_wrappers(words);
         // Pass a dummy value through the wrappers, to see whether one of them replaces or removes `LD_PRELOAD`.
         let inherited: Environment = [("LD_PRELOAD", "ossc")].into_iter().collect();
@@ -52,6 +54,9 @@ impl Preload {
             return Self::Impossible(
                 "the program may run in a container, on another machine or as another user",
             );
+        }
+        if is_hidden_by_apptainer(rest, &environment(wrappers, env), env) {
+            return Self::Impossible("the container is too isolated to load the library");
         }
         if environment(wrappers, &inherited).get("LD_PRELOAD") != Some("ossc") {
             return Self::Impossible(
@@ -89,6 +94,18 @@ impl Preload {
     }
 }
 
+/// Whether Apptainer keeps the library from the program. `env` is Apptainer's environment, and `own_env` that of ossc.
+fn is_hidden_by_apptainer(words: &[String], env: &Environment, own_env: &Environment) -> bool {
+    let Some(call) = Apptainer::find(words, env) else { return false };
+
+    // The library is in the user's cache, or in /tmp. A container has only the home directory and /tmp for certain.
+    let is_in_container = match (own_env.cache_home(), own_env.home_dir()) {
+        (Some(cache), Some(home)) => cache.starts_with(home),
+        (cache, _) => cache.is_none(),
+    };
+    call.isolation > Isolation::None || !is_in_container
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,6 +122,7 @@ mod tests {
             ("python3 serve.py", "Unknown"),
             ("hf download a/b", "download"),
             ("apptainer exec a.sif vllm serve /m", "Unknown"),
+            ("apptainer exec --cleanenv a.sif python3 serve.py", "isolated"),
             ("mpirun -n 2 trtllm-serve /m", "Unknown"),
             ("docker run image vllm serve /m", "container"),
             ("nice gosu app python3 serve.py", "another user"),

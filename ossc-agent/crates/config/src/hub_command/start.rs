@@ -4,7 +4,7 @@
 
 mod wrappers;
 
-pub(super) use self::wrappers::{environment, with_home};
+pub(super) use self::wrappers::{environment, names_cache, with_home};
 use super::arguments::Arguments;
 use super::engines::{ENGINES, Engine};
 use crate::Environment;
@@ -136,6 +136,23 @@ impl<'a> Start<'a> {
     pub(super) fn uses_modelscope(&self) -> bool {
         let (variable, enabling_values) = self.engine.modelscope;
         self.env.get(variable).is_some_and(|value| enabling_values.contains(&&*value.to_lowercase()))
+    }
+
+    /// Returns the reason why the engine would read no weights at all, if there is one.
+    pub(super) fn reason_to_read_no_weights(&self) -> Option<String> {
+        let is_given = |option: &&str| self.arguments.is_given(option);
+        if let Some(option) = ["--help", "-h", "--version"].into_iter().find(is_given) {
+            return Some(format!("{option} reads no weights"));
+        }
+
+        let is_dummy = self.arguments.value("--load-format") == Some("dummy");
+        is_dummy.then(|| "--load-format dummy reads no weights".to_owned())
+    }
+
+    /// Returns the reason why the engine would look for its model in a place of its own, if there is one.
+    pub(super) fn reason_for_other_place(&self) -> Option<String> {
+        let (setting, _) = self.setting(self.engine.other_places)?;
+        Some(format!("with {setting}, {} does not read the cache of the hub", self.program))
     }
 
     /// Whether the engine runs its workers through Ray, which may place them on other machines.

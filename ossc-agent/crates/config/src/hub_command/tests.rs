@@ -45,6 +45,7 @@ fn known_arguments_of_engines_name_the_model() {
         ),
         (r#"sh -c `vllm serve a/b -sc '{"model": "c/d"}'`"#, "hf://a/b hf://c/d"),
         ("env VLLM_USE_MODELSCOPE=1 numactl -i all vllm serve a/b", "ms://a/b"),
+        ("apptainer exec --cleanenv a.sif vllm serve a/b", "hf://a/b"),
         ("./llama-server -hf a/b --port 1", "hf://a/b"),
         // The engine itself loads adapters and tokenizers.
         ("vllm serve a/b --tokenizer c/d --enable-lora --lora-modules sql=e/f", "hf://a/b"),
@@ -182,6 +183,12 @@ fn a_command_without_a_model_has_a_reason() {
         ("llama-server -hf a/b -h", "-h reads no weights", true),
         ("vllm serve a/b --revision a..b", "--revision", true),
         ("llama-server -hf a/b -m /models/b.gguf", "with -m", true),
+        ("llama-server -m oss://abc/folder/", "does not name a .gguf file", false),
+        ("llama-server -m oss://abc/m.gguf --model m.gguf", "names no model", false),
+        ("llama-server -m oss://abc/m.gguf --help", "reads no weights", false),
+        ("ssh host llama-server -m oss://abc/m.gguf", "ssh may start", false),
+        ("apptainer exec --containall a.sif vllm serve a/b", "container may not find", true),
+        ("env HF_HOME=/h apptainer exec -e a.sif vllm serve a/b", "container may not find", true),
         ("env LLAMA_CACHE=/c llama-server -hf a/b", "with LLAMA_CACHE", true),
         ("hf download a/b --local-dir b", "with --local-dir", true),
         ("docker run --gpus all image vllm serve a/b", "docker may start", true),
@@ -294,18 +301,106 @@ fn a_folder_replaces_the_url_of_a_store_and_clients_keep_their_name() {
         ),
         (
             "apptainer exec a.sif vllm serve https://abc.s3.amazonaws.com/m?X-Amz-Signature=1",
-            "apptainer exec a.sif vllm serve /d --served-model-name=https://abc.s3.amazonaws.com/m",
+            "apptainer exec --bind=/d a.sif vllm serve /d --served-model-name=https://abc.s3.amazonaws.com/m",
         ),
         (
             "sglang serve --model-path s3://abc/m",
             "sglang serve --model-path /d --served-model-name=s3://abc/m",
         ),
         ("sglang serve oss://abc/m", "sglang serve /d"),
+        (
+            "llama-server -m oss://abc/x/m.gguf -c 9",
+            "llama-server -m /d/m.gguf -c 9 --alias oss://abc/x/m.gguf",
+        ),
+        (
+            "llama serve --model oss://abc/m.gguf -a oss://abc/m.gguf",
+            "llama serve --model /d/m.gguf -a oss://abc/m.gguf",
+        ),
+        ("llama-cli --model a.gguf -m s3://abc/m.gguf", "llama-cli --model a.gguf -m /d/m.gguf"),
+        (
+            "env LLAMA_ARG_MODEL=s3://abc/m.gguf LLAMA_ARG_ALIAS=m llama-server",
+            "env LLAMA_ARG_MODEL=s3://abc/m.gguf LLAMA_ARG_ALIAS=m llama-server --model /d/m.gguf",
+        ),
         (&with_file, &format!("{with_file} --model=/d --served-model-name=s3://abc/m")),
     ] {
         let models = parse(line, &[]).1.unwrap();
         let command = models[0].local_copy.as_ref().unwrap().command(Path::new("/d"));
         assert_eq!(command.join(" ".as_ref()), wanted, "{line}");
+    }
+}
+
+#[test]
+fn a_path_replaces_the_url_of_each_companion() {
+    for (line, wanted) in [
+        (
+            "llama-server -hf a/b -mm s3://abc/p.gguf -md s3://abc/d-00001-of-00002.gguf",
+            "llama-server -hf a/b -mm /0/p.gguf -md /1/d-00001-of-00002.gguf",
+        ),
+        (
+            "llama-cli --lora s3://abc/a.gguf,b.gguf --lora-scaled s3://abc/a.gguf:0.5,s3://abc/c.gguf:-1",
+            "llama-cli --lora /0/a.gguf,b.gguf --lora-scaled /1/a.gguf:0.5,/2/c.gguf:-1",
+        ),
+        (
+            "env LLAMA_ARG_MMPROJ=s3://abc/p.gguf llama-server",
+            "env LLAMA_ARG_MMPROJ=s3://abc/p.gguf llama-server --mmproj /0/p.gguf",
+        ),
+        (
+            "vllm serve s3://abc/m --lora-modules a=s3://abc/a b=org/b c=oss://abc/c=1 --tokenizer s3://abc/t",
+            "vllm serve s3://abc/m --lora-modules a=/0 b=org/b c=/1 --tokenizer s3://abc/t",
+        ),
+        ("vllm serve --lora_modules=a=s3://abc/a s3://abc/m", "vllm serve --lora_modules=a=/0 s3://abc/m"),
+        (
+            r#"vllm serve /m --lora-modules {"name":"s3://abc/a","path":"s3://abc/a"}"#,
+            r#"vllm serve /m --lora-modules {"name":"s3://abc/a","path":"/0"}"#,
+        ),
+        (
+            r#"sglang serve a/b --lora-paths s3://abc/a {"lora_name":"b","lora_path":"gs://abc/b"}"#,
+            r#"sglang serve a/b --lora-paths s3://abc/a=/0 {"lora_name":"b","lora_path":"/1"}"#,
+        ),
+        (
+            "srun vllm serve a/b --lora-modules a=s3://abc/a",
+            "srun vllm serve a/b --lora-modules a=s3://abc/a",
+        ),
+    ] {
+        let command = line.split(' ').map(Into::into).collect();
+        let mut flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
+
+        // The launcher replaces them one by one, from the last to the first.
+        let count = find_companions(&flags, &Environment::default()).len();
+        for index in (0..count).rev() {
+            let copy = find_companions(&flags, &Environment::default()).remove(index).local_copy.unwrap();
+            flags.command = copy.command(Path::new(&format!("/{index}")));
+        }
+        assert_eq!(flags.command.join(" ".as_ref()), wanted, "{line}");
+    }
+}
+
+#[test]
+fn the_settings_of_the_main_model_do_not_apply_to_a_companion() {
+    let command =
+        "vllm serve /m --lora-modules a=oss://abc/a b=s3://abc/b".split(' ').map(Into::into).collect();
+    let flags = Flags {
+        command,
+        subcommand: crate::Subcommand::Run,
+        from: vec!["oss://abc/m".to_owned()],
+        endpoint: Some("http://127.0.0.1:9".to_owned()),
+        model_dir: Some("/m".into()),
+        include: vec!["model*".to_owned()],
+        in_memory: true,
+        ..Flags::default()
+    };
+    let version = r#"{"model_dir": "/m", "version": "1", "is_offline": false, "other_copies": []}"#;
+    let env = [("HOME", "/h"), (crate::ChosenVersion::VARIABLE, version)].into();
+
+    for (model_index, is_in_store_of_model) in [(1, true), (2, false)] {
+        let config = crate::resolve(&Flags { model_index, ..flags.clone() }, &env).unwrap();
+        let source = &config.sources[0];
+
+        assert_eq!(config.run.model_count, 3);
+        assert!(
+            config.files.model_dir.starts_with("/h/.cache") && source.include.is_empty() && !config.in_memory
+        );
+        assert_eq!(source.endpoint.contains("127.0.0.1"), is_in_store_of_model);
     }
 }
 

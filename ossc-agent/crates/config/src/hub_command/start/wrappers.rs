@@ -153,7 +153,8 @@ fn user_finds_cache(user: Option<User>, env: &Environment) -> bool {
     names_cache(env) || user.is_some_and(|user| env.home_dir() == Some(user.dir))
 }
 
-fn names_cache(env: &Environment) -> bool {
+/// Whether a variable puts the hub's cache outside of the home directory.
+pub(crate) fn names_cache(env: &Environment) -> bool {
     CACHE_VARIABLES.iter().any(|name| env.get(name).is_some())
 }
 

@@ -1,0 +1,91 @@
+//! Finds the files that belong to the URL of a GGUF file.
+//!
+//! A large GGUF model is split into a *series* of files, from `NAME-00001-of-00015.gguf` to `NAME-00015-of-00015.gguf`.
+//! llama.cpp is given the first, and opens the others in the same folder (`llama_split_path` in its `src/llama.cpp`).
+
+use crate::source_url;
+
+const EXTENSION: &str = ".gguf";
+/// The number of digits with which a name gives the number of a part, and the number of all parts.
+const DIGITS: usize = 5;
+
+/// The URL of a GGUF file.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(crate) struct GgufUrl {
+    /// The file's name, without its folder.
+    pub(super) name: String,
+    /// The URL of that folder.
+    pub(crate) folder: String,
+}
+
+impl GgufUrl {
+    /// Returns `None` unless the URL names a GGUF file.
+    pub(super) fn parse(url: &str) -> Option<Self> {
+        let path = source_url::parse(url).ok()?.location.prefix;
+        let name = path.rsplit('/').next()?.to_owned();
+        if !name.ends_with(EXTENSION) {
+            return None;
+        }
+        Some(Self { name, folder: source_url::folder_of(url) })
+    }
+
+    /// The `--include` pattern that selects the file's series in its folder. `None` if the model is not split.
+    pub(crate) fn series_pattern(&self) -> Option<String> {
+        let is_number = |text: &str| text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
+
+        let (rest, count) = self.name.strip_suffix(EXTENSION)?.rsplit_once("-of-")?;
+        let (model, part) = rest.rsplit_once('-')?;
+        if !is_number(part) || !is_number(count) {
+            return None;
+        }
+        Some(format!("{}-{}-of-{count}{EXTENSION}", escape_pattern(model), "?".repeat(DIGITS)))
+    }
+}
+
+/// A pattern that matches only this text.
+fn escape_pattern(text: &str) -> String {
+    let mut pattern = String::new();
+    for letter in text.chars() {
+        if !letter.is_alphanumeric() && !"-_.".contains(letter) {
+            pattern.push('\\');
+        }
+        pattern.push(letter);
+    }
+    pattern
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_series_has_only_the_parts_of_one_model() {
+        let pattern = |name: &str| GgufUrl::parse(&format!("s3://abc/{name}")).unwrap().series_pattern();
+        let series = pattern("x/m [1]*-00001-of-00002.gguf").unwrap();
+
+        for (name, is_part) in [
+            ("m [1]*-00001-of-00002.gguf", true),
+            ("m [1]*-00002-of-00002.gguf", true),
+            ("m [1]*-00001-of-00003.gguf", false),
+            ("m [1]*-Q8_0-00001-of-00002.gguf", false),
+            ("old/m [1]*-00001-of-00002.gguf", false),
+            ("m 1-00001-of-00002.gguf", false),
+        ] {
+            assert_eq!(ossc_origin::matches_any(&series, [name].into_iter()), is_part, "{name}");
+        }
+        assert_eq!(pattern("m-1-of-2.gguf"), None);
+    }
+
+    #[test]
+    fn the_folder_keeps_the_signature_of_its_file() {
+        for (url, name, folder) in [
+            ("oss://abc/m.gguf", "m.gguf", "oss://abc/"),
+            ("oss://abc/x?/m.gguf", "m.gguf", "oss://abc/x?/"),
+            ("file:///x/a%20b.gguf", "a b.gguf", "file:///x/"),
+            ("az://abc/x/m.gguf?sv=1&sig=a/b", "m.gguf", "az://abc/x/?sv=1&sig=a/b"),
+        ] {
+            let found = GgufUrl::parse(url).unwrap();
+            assert_eq!((found.name.as_str(), found.folder.as_str()), (name, folder));
+        }
+    }
+}

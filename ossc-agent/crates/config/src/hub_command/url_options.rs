@@ -1,0 +1,138 @@
+//! Finds the URLs of stores in the values of an engine's options.
+//!
+//! Besides its model, a command may name *companions*: a projector, a draft model, or adapters. Each option has its own
+//! syntax, so this module also says how a value reads once a local path has replaced its URL.
+
+use serde_json::Value;
+
+use super::arguments::option_name;
+use super::engines::{UrlOption, ValueSyntax};
+use super::start::Start;
+use crate::source_url;
+
+/// Stands for the local path in a [`Word`]. No argument of a program can contain this character.
+pub(super) const PATH_MARK: &str = "\0";
+
+/// A word of a rewritten command.
+#[derive(Clone, serde::Serialize, serde::Deserialize)]
+pub(super) enum Word {
+    /// A text, in which [`PATH_MARK`] may stand for the path.
+    Text(String),
+    /// The same for a JSON text, which needs the path in escaped form.
+    Json(String),
+}
+
+/// One URL in the value of an option.
+pub(super) struct Mention {
+    pub(super) option: &'static str,
+    pub(super) url: String,
+    /// The position of its word in the command. `None` if an environment variable has the value.
+    pub(super) position: Option<usize>,
+    /// The word that has the path in place of this URL.
+    pub(super) replacement: Word,
+}
+
+/// A value of an option.
+pub(super) struct OptionValue<'a> {
+    position: Option<usize>,
+    /// What precedes the value in its word: `--option=`, or nothing.
+    head: &'a str,
+    pub(super) text: &'a str,
+}
+
+impl Start<'_> {
+    /// The URLs in the values of an option, from left to right.
+    pub(super) fn mentions(&self, option: &UrlOption) -> Vec<Mention> {
+        let mut mentions = Vec::new();
+        for OptionValue { position, head, text } in self.values(option) {
+            let found = match option.syntax {
+                ValueSyntax::File => Vec::from_iter(in_file(text)),
+                ValueSyntax::FileList => in_file_list(text),
+                ValueSyntax::Adapters { path_key } => Vec::from_iter(in_adapter(text, path_key)),
+            };
+
+            for (url, value) in found {
+                let replacement = match value {
+                    Word::Text(value) => Word::Text(format!("{head}{value}")),
+                    Word::Json(value) => Word::Json(format!("{head}{value}")),
+                };
+                mentions.push(Mention { option: option.long_name(), url, position, replacement });
+            }
+        }
+        mentions
+    }
+
+    /// The values of an option that are in effect.
+    pub(super) fn values(&self, option: &UrlOption) -> Vec<OptionValue<'_>> {
+        let mut values = Vec::new();
+        let mut expects_value = false;
+
+        for (at, word) in self.words.iter().enumerate().skip(self.wrappers.len() + 1) {
+            if !word.starts_with('-') {
+                if expects_value {
+                    values.push(OptionValue { position: Some(at), head: "", text: word });
+                }
+                expects_value &= matches!(option.syntax, ValueSyntax::Adapters { .. });
+                continue;
+            }
+
+            let name = word.split('=').next().unwrap_or(word);
+            expects_value = option.names.contains(&option_name(name).as_str());
+            if expects_value && let Some((head, text)) = word.split_at_checked(name.len() + 1) {
+                values.push(OptionValue { position: Some(at), head, text });
+                expects_value = false;
+            }
+        }
+
+        if option.syntax != ValueSyntax::File {
+            return values;
+        }
+        // The last file on the command line wins. Without one, an environment variable may name the file.
+        let default = self.arguments.value(option.long_name());
+        let default = default.map(|text| OptionValue { position: None, head: "", text });
+        Vec::from_iter(values.pop().or(default))
+    }
+}
+
+/// A URL, and the value that has [`PATH_MARK`] in its place.
+type Found = (String, Word);
+
+fn in_file(value: &str) -> Option<Found> {
+    source_url::is_store_url(value).then(|| (value.to_owned(), Word::Text(PATH_MARK.to_owned())))
+}
+
+fn in_file_list(value: &str) -> Vec<Found> {
+    let entries: Vec<_> = value.split(',').collect();
+    let mut found = Vec::new();
+
+    for (at, entry) in entries.iter().enumerate() {
+        let url = match entry.rsplit_once(':') {
+            Some((url, scale)) if scale.parse::<f32>().is_ok() => url,
+            _ => entry,
+        };
+        if source_url::is_store_url(url) {
+            let marked = entry.replacen(url, PATH_MARK, 1);
+            let mut rewritten = entries.clone();
+            rewritten[at] = &marked;
+            found.push((url.to_owned(), Word::Text(rewritten.join(","))));
+        }
+    }
+    found
+}
+
+fn in_adapter(value: &str, path_key: &str) -> Option<Found> {
+    if let Ok(Value::Object(mut adapter)) = value.parse() {
+        let path = adapter.insert(path_key.to_owned(), PATH_MARK.into())?;
+        let url = path.as_str().filter(|path| source_url::is_store_url(path))?;
+        return Some((url.to_owned(), Word::Json(Value::Object(adapter).to_string())));
+    }
+
+    // An adapter without a name is served under its path, so the URL must become its name.
+    let (name, url) = if source_url::is_store_url(value) {
+        (source_url::shown(value), value)
+    } else {
+        let (name, path) = value.split_once('=')?;
+        (name.to_owned(), path)
+    };
+    source_url::is_store_url(url).then(|| (url.to_owned(), Word::Text(format!("{name}={PATH_MARK}"))))
+}

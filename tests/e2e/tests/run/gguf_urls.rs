@@ -1,0 +1,164 @@
+//! Tests of URLs in the command of llama.cpp, and of the URLs of adapters.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use e2e::agent::{AgentCommand, TIMEOUT, exit};
+use e2e::eventually::eventually;
+use e2e::origin::from_store;
+use e2e::scratch::{Scratch, run};
+use e2e::{python, user};
+use nix::sys::signal::Signal;
+use oss_server::{Dialect, Object};
+
+use super::machine::{Machine, expect_way};
+use super::sudo::run_as_sudoer;
+use super::{conda, llama};
+
+/// Prints its arguments on one line. A path is replaced with the content of all files in its folder, in brackets.
+const ENGINE: &str = r#"#!/bin/sh
+for word; do
+    case $word in
+        /*.gguf) printf '%s[%s] ' "${word##*/}" "$(cat "${word%/*}"/*)";;
+        *=/*) printf '%s=[%s] ' "${word%%=*}" "$(cat "${word#*=}"/*)";;
+        *) printf '%s ' "$word";;
+    esac
+done
+"#;
+const BUCKET: &str = "oss://test-bucket";
+
+fn machine(objects: &[(&str, &str)]) -> anyhow::Result<Machine> {
+    let machine = from_store(Dialect::Oss, Machine::with_bucket)?;
+    for name in ["llama-server", "vllm"] {
+        machine.install(name, ENGINE)?;
+    }
+    for (key, text) in objects {
+        machine.put(key, text);
+    }
+    Ok(machine)
+}
+
+/// A `run` whose settings name no model.
+fn bare(start: AgentCommand) -> AgentCommand {
+    start.env_remove("OSSC_FROM").env_remove("OSS_PATH")
+}
+
+/// Runs the command line, in which `@` stands for the bucket, and compares what the engine prints.
+fn expect_engine(machine: &Machine, start: AgentCommand, line: &str, wanted: &str) -> anyhow::Result<()> {
+    let ended = start.command(line.replace('@', BUCKET).split(' ')).run()?;
+    ended.expect_status(exit::OK)?;
+    ensure!(ended.output.trim() == wanted.replace('@', BUCKET), "{}\n{}", ended.output, ended.log_text());
+    machine.wait_until_idle()
+}
+
+#[test]
+fn llama_cpp_gets_only_the_files_that_its_urls_name() -> anyhow::Result<()> {
+    let machine = machine(&[
+        ("m-Q4-00001-of-00002.gguf", "a"),
+        ("m-Q4-00002-of-00002.gguf", "b"),
+        ("m-Q4-00001-of-00001.gguf", "another split"),
+        ("m-Q8-00001-of-00002.gguf", "c"),
+        ("m-Q8-00002-of-00002.gguf", "d"),
+        ("mmproj.gguf", "p"),
+        ("tuned/sql.gguf", "s"),
+    ])?;
+    let line = "llama-server --mmproj @/mmproj.gguf -m @/m-Q4-00001-of-00002.gguf \
+                -md @/m-Q8-00001-of-00002.gguf --lora @/tuned/sql.gguf";
+    let wanted = "--mmproj mmproj.gguf[p] -m m-Q4-00001-of-00002.gguf[ab] \
+                  -md m-Q8-00001-of-00002.gguf[cd] --lora sql.gguf[s] --alias @/m-Q4-00001-of-00002.gguf";
+
+    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_as_root()] {
+        expect_engine(&machine, bare(start.clone()), line, wanted)?;
+        expect_engine(&machine, bare(start).arg("--offline"), line, wanted)?;
+        fs::remove_dir_all(machine.home().join(".cache"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn llama_cpp_does_not_start_without_a_file() -> anyhow::Result<()> {
+    let machine = machine(&[("m.gguf", "a")])?;
+    for line in ["-m @/other.gguf", "-m @/other-00001-of-00002.gguf", "-m @/m.gguf -mm @/other.gguf"] {
+        let line = format!("llama-server {}", line.replace('@', BUCKET));
+        let ended = bare(machine.run()).command(line.split(' ')).run()?;
+
+        ended.expect_status(exit::REFUSED)?;
+        ensure!(ended.output.is_empty() && ended.log_text().contains("other"), "{}", ended.log_text());
+    }
+    machine.wait_until_idle()
+}
+
+#[test]
+fn each_adapter_gets_a_folder_beside_any_model() -> anyhow::Result<()> {
+    let machine = machine(&[
+        ("sql/adapter_model.safetensors", "s"),
+        ("sql/checkpoint-5/optimizer.pt", "unread"),
+        ("chat/adapter_model.safetensors", "c"),
+    ])?;
+    let line = "vllm serve /base --lora-modules sql=@/sql gone=@/gone chat=@/chat/";
+    let wanted = "serve /base --lora-modules sql=[s] gone=@/gone chat=[c]";
+
+    expect_engine(&machine, bare(machine.run()), line, wanted)?;
+    // These settings name a model, and a folder for it.
+    expect_engine(&machine, machine.run(), line, wanted)?;
+    ensure!(!machine.site.model_dir().join("adapter_model.safetensors").exists(), "it has an adapter");
+    Ok(())
+}
+
+#[test]
+fn the_real_llama_server_answers_from_the_url_of_a_series_slow() -> anyhow::Result<()> {
+    llama::install()?;
+    let machine = machine(&[("tiny/tiny-Q8_0.gguf", "another quantization")])?;
+    let models = Scratch::directory()?;
+    let bin = format!("{}/bin", conda::PREFIX);
+
+    let mut write = Command::new(python::interpreter()?);
+    run(write.args(["-c", include_str!("tiny_gguf.py"), "whole.gguf"]).current_dir(models.path()))?;
+    let mut split = Command::new(format!("{bin}/llama-gguf-split"));
+    run(split.args(["--split-max-tensors", "8", "whole.gguf", "tiny"]).current_dir(models.path()))?;
+    for name in ["tiny-00001-of-00002.gguf", "tiny-00002-of-00002.gguf"] {
+        machine.put_object(&format!("tiny/{name}"), Object::bytes(fs::read(models.path().join(name))?));
+    }
+
+    let url = format!("{BUCKET}/tiny/tiny-00001-of-00002.gguf");
+    let socket = machine.home().join("llama.sock").display().to_string();
+    let server = [&format!("{bin}/llama-server"), "-m", &url, "--host", &socket, "--threads", "1"];
+    let ask = |path: &str, options: &[&str]| {
+        let mut curl = Command::new("curl");
+        curl.args(["--silent", "--max-time", "60", "--unix-socket", &socket]).args(options);
+        Ok::<_, anyhow::Error>(String::from_utf8(
+            curl.arg(format!("http://localhost/{path}")).output()?.stdout,
+        )?)
+    };
+    let wait_for_health = |text: &str| {
+        eventually(|| {
+            let health = ask("health", &[])?;
+            ensure!(health.contains(text), "the health is {health}");
+            Ok(())
+        })
+    };
+
+    // The server listens while the store holds back its last file.
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*00002-of-00002.gguf"));
+    let mut running = bare(machine.run()).command(server).spawn()?;
+    expect_way(&running, "preload")?;
+    wait_for_health("Loading model")?;
+    ensure!(fs::metadata(&socket)?.uid() == user::ID, "another user runs the server");
+    stall.release();
+    wait_for_health(r#""ok""#)?;
+
+    let request = r#"{"prompt": "abc", "n_predict": 40, "temperature": 0, "ignore_eos": true}"#;
+    let answer: serde_json::Value = serde_json::from_str(&ask("completion", &["--data", request])?)?;
+    let text = answer["content"].as_str().with_context(|| answer.to_string())?;
+    ensure!(text.len() >= 40 && answer["model"] == url, "{answer}");
+    ensure!(
+        machine.sent_weights(&[true, false]).iter().all(|key| !key.contains("Q8_0")),
+        "it has fetched Q8_0"
+    );
+
+    running.process().signal(Signal::SIGTERM)?;
+    running.process().wait(TIMEOUT)?;
+    machine.wait_until_idle()
+}
