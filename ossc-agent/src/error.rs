@@ -23,9 +23,11 @@ pub(crate) fn without_secret(word: &str) -> String {
         if is_secret_value {
             return "...".to_owned();
         }
-        match part.split_once('=') {
-            Some((name, _)) if is_secret_name(name) => format!("{name}=..."),
-            _ => part.to_owned(),
+        // The name need not end at the first `=`, as in `--env=HF_TOKEN=VALUE`.
+        let mut names = part.match_indices('=').map(|(at, _)| &part[..at]);
+        match names.find(|name| is_secret_name(name)) {
+            Some(name) => format!("{name}=..."),
+            None => part.to_owned(),
         }
     };
     word.split(' ').map(redact).collect::<Vec<_>>().join(" ")

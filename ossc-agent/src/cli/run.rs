@@ -1,5 +1,6 @@
 //! The command line of `ossc-agent run`, and its exit status.
 
+mod container;
 mod helper;
 mod hints;
 mod status;
@@ -177,7 +178,11 @@ fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &E
         return exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
     }
 
-    print_message(format_args!("starting the program without ossc: {}", error_chain(&error)));
+    let reason = match container::line_with_ossc(&caller::arguments(), &flags.command, environment) {
+        Some(line) => format!("it runs in a container; hint: to start ossc in there: {line}"),
+        None => error_chain(&error),
+    };
+    print_message(format_args!("starting the program without ossc: {reason}"));
     report(&launch::execute(&flags.command, Vec::new()), exit::NO_LOG_ON_STDERR)
 }
 

@@ -6,6 +6,7 @@ mod cache_contents;
 mod commands;
 pub(crate) mod conda;
 mod connector;
+mod containers;
 mod differential;
 mod disk_copy;
 mod engines;
