@@ -152,10 +152,10 @@ fn adapt_to_copy(settings: &mut Flags, copy: &LocalCopy) {
     }
 
     if let Some(file) = &copy.file
-        && let Some(pattern) = file.series_pattern()
+        && let Some(series) = file.series()
     {
         settings.from = vec![file.folder.clone()];
-        settings.include = vec![pattern];
+        settings.include = vec![series.pattern];
     }
 }
 

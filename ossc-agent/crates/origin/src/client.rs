@@ -421,7 +421,8 @@ async fn list_source(
 
     let (listed, excluded) = located.source.list(&located.filter).await?;
     if listed.is_empty() {
-        return Err(Error::NoObject { target: located.source.url(&located.prefix) });
+        let key_start = format!("{}{}", located.prefix, located.filter.name_start);
+        return Err(Error::NoObject { target: located.source.url(&key_start) });
     }
     Ok((listed, excluded))
 }

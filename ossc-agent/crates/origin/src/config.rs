@@ -133,6 +133,9 @@ pub struct Config {
     /// The path after the bucket. It has one of these forms: empty, a folder with or without its trailing `/`, or the
     /// key of a single object.
     pub prefix: String,
+    /// If `prefix` is a folder, a text with which all wanted names begin. A bucket then lists only those names, so the
+    /// listing's excluded objects lack all others. Usually empty.
+    pub name_start: String,
     /// The region. If it is `None`, the client takes the region from the endpoint, or else asks the store.
     pub region: Option<String>,
     /// The cloud's metadata service for this machine. If `region` is not set, a ModelScope source asks it for the

@@ -38,7 +38,7 @@ impl LocatedSource {
         Ok(Self {
             source,
             prefix: config.prefix.clone(),
-            filter: ObjectFilter::new(&config.include, &config.exclude)?,
+            filter: ObjectFilter::new(&config.include, &config.exclude)?.with_name_start(&config.name_start),
             is_located: OnceCell::new(),
         })
     }

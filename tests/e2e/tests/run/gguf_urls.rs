@@ -11,7 +11,7 @@ use e2e::origin::from_store;
 use e2e::scratch::{Scratch, run};
 use e2e::{python, user};
 use nix::sys::signal::Signal;
-use oss_server::{Dialect, Object};
+use oss_server::{Dialect, Object, Operation};
 
 use super::machine::{Machine, expect_way};
 use super::sudo::run_as_sudoer;
@@ -74,6 +74,11 @@ fn llama_cpp_gets_only_the_files_that_its_urls_name() -> anyhow::Result<()> {
         expect_engine(&machine, bare(start).arg("--offline"), line, wanted)?;
         fs::remove_dir_all(machine.home().join(".cache"))?;
     }
+
+    // The files are at the root of the bucket, which could have millions of other objects.
+    let listings = machine.site.origin().server().log().select(|entry| entry.operation == Operation::List);
+    let are_narrow = listings.iter().all(|entry| entry.query.contains("prefix=m-Q"));
+    ensure!(!listings.is_empty() && are_narrow, "{listings:?}");
     Ok(())
 }
 
@@ -85,7 +90,8 @@ fn llama_cpp_does_not_start_without_a_file() -> anyhow::Result<()> {
         let ended = bare(machine.run()).command(line.split(' ')).run()?;
 
         ended.expect_status(exit::REFUSED)?;
-        ensure!(ended.output.is_empty() && ended.log_text().contains("other"), "{}", ended.log_text());
+        let log = ended.log_text();
+        ensure!(ended.output.is_empty() && log.contains(&format!("{BUCKET}/other")), "{log}");
     }
     machine.wait_until_idle()
 }

@@ -29,8 +29,8 @@ impl GgufUrl {
         Some(Self { name, folder: source_url::folder_of(url) })
     }
 
-    /// The `--include` pattern that selects the file's series in its folder. `None` if the model is not split.
-    pub(crate) fn series_pattern(&self) -> Option<String> {
+    /// The series that the file belongs to. `None` if the model is not split.
+    pub(crate) fn series(&self) -> Option<Series> {
         let is_number = |text: &str| text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
 
         let (rest, count) = self.name.strip_suffix(EXTENSION)?.rsplit_once("-of-")?;
@@ -38,8 +38,18 @@ impl GgufUrl {
         if !is_number(part) || !is_number(count) {
             return None;
         }
-        Some(format!("{}-{}-of-{count}{EXTENSION}", escape_pattern(model), "?".repeat(DIGITS)))
+
+        let pattern = format!("{}-{}-of-{count}{EXTENSION}", escape_pattern(model), "?".repeat(DIGITS));
+        Some(Series { name_start: format!("{model}-"), pattern })
     }
+}
+
+/// The names of the files of a split model.
+pub(crate) struct Series {
+    /// The text with which they all begin.
+    pub(crate) name_start: String,
+    /// The `--include` pattern that selects them.
+    pub(crate) pattern: String,
 }
 
 /// A pattern that matches only this text.
@@ -60,7 +70,9 @@ mod tests {
 
     #[test]
     fn a_series_has_only_the_parts_of_one_model() {
-        let pattern = |name: &str| GgufUrl::parse(&format!("s3://abc/{name}")).unwrap().series_pattern();
+        let pattern = |name: &str| {
+            GgufUrl::parse(&format!("s3://abc/{name}")).unwrap().series().map(|series| series.pattern)
+        };
         let series = pattern("x/m [1]*-00001-of-00002.gguf").unwrap();
 
         for (name, is_part) in [

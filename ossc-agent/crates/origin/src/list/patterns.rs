@@ -78,6 +78,8 @@ pub(crate) struct ObjectFilter {
     exclude: GlobList,
     /// Whether a name must match an include pattern in order to be included.
     pub(crate) is_allowlist: bool,
+    /// See [`crate::Config::name_start`].
+    pub(crate) name_start: String,
 }
 
 /// The patterns of one setting, which is either `include` or `exclude`.
@@ -112,7 +114,13 @@ impl ObjectFilter {
                 || include.iter().any(|pattern| !is_default_excluded(pattern)),
             include: GlobList::new("include", include.to_vec())?,
             exclude: GlobList::new("exclude", exclude)?,
+            name_start: String::new(),
         })
+    }
+
+    /// Lets a bucket list only the names that begin with this text.
+    pub(crate) fn with_name_start(self, text: &str) -> Self {
+        Self { name_start: text.to_owned(), ..self }
     }
 
     /// Whether the user gave no pattern.

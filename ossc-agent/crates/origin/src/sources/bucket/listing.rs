@@ -129,7 +129,15 @@ pub(crate) async fn list_one<B: Bucket>(bucket: &B, key: &str) -> Option<ListedO
 
 async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter) -> Result<Selection> {
     let session = bucket.session();
-    let listed = list_all_pages(bucket, prefix).await?;
+    let mut listed = list_all_pages(bucket, &format!("{prefix}{}", filter.name_start)).await?;
+    if listed.is_empty() && !filter.name_start.is_empty() {
+        return Ok(Selection::default());
+    }
+    // A page names its objects relative to the text that was listed.
+    for entry in &mut listed {
+        entry.object.name.insert_str(0, &filter.name_start);
+    }
+
     let (chosen, excluded) =
         select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
     Ok((resolve_symlinks(bucket, chosen).await?, excluded))
