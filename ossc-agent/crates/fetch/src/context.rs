@@ -269,12 +269,12 @@ impl FetchContext {
     /// Fails a file permanently.
     pub(super) fn fail_file(&self, file: FileId, cause: Cause) {
         let failure = FetchError::new(cause);
-        if self.queue.fail_file(file, &failure) {
-            self.report_failed_file(file, failure);
+        if self.queue.fail_file(file, &failure, Self::log_failed_file) {
+            self.send_event(Event::Failed(file, failure));
         }
     }
 
-    pub(super) fn report_failed_file(&self, file: FileId, failure: FetchError) {
+    pub(super) fn log_failed_file(failure: &FetchError) {
         tracing::error!(
             target: FAILURE_TARGET,
             event = "file_failed",
@@ -282,7 +282,6 @@ impl FetchContext {
             cause = failure.error_chain(),
             "file failed permanently; all its readers get an error"
         );
-        self.send_event(Event::Failed(file, failure));
     }
 
     pub(super) fn send_event(&self, event: Event) {

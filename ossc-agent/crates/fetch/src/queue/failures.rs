@@ -108,7 +108,10 @@ impl Queue {
 
     /// Fails a file permanently, for its current waiters and for every later demand. Returns false if the file had
     /// already failed.
-    pub(crate) fn fail_file(&self, file: FileId, failure: &FetchError) -> bool {
+    ///
+    /// The first failure is passed to `log` before the waiters get it. A program may exit at its reader's error, and the
+    /// log of `run` ends with the program.
+    pub(crate) fn fail_file(&self, file: FileId, failure: &FetchError, log: fn(&FetchError)) -> bool {
         let (is_first_failure, done) = self.state.with(|state| {
             let is_first_failure = state.scheduler.failure(file).is_none();
             state.scheduler.set_state(file, FileState::Failed(failure.clone()));
@@ -117,6 +120,9 @@ impl Queue {
             (is_first_failure, state.waiters.fail_file(file))
         });
 
+        if is_first_failure {
+            log(failure);
+        }
         run_callbacks(done, &Err(failure.clone()));
         is_first_failure
     }

@@ -164,12 +164,12 @@ pub(super) fn refetch_or_fail(
 
     // After the second mismatch, mark the file as failed. The wrong bytes are discarded after either mismatch.
     // `refetch` is harmless for a failed file, because the queue hands out no blocks of such a file.
-    let has_failed = !is_first && shared.queue.fail_file(id, &failure);
+    let has_failed = !is_first && shared.queue.fail_file(id, &failure, FetchContext::log_failed_file);
     file.invalidate();
     refetch(shared, file);
 
     if has_failed {
-        shared.report_failed_file(id, failure);
+        shared.send_event(Event::Failed(id, failure));
     } else {
         log_mismatch(file, &expected, &found, None, "the whole file again");
     }
