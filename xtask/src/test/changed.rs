@@ -33,7 +33,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask test --release agent_kill_during_eviction", &["ossc-agent/src/agent/evictor", ":modeldir"]),
     ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same an_engine_reads_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
-    ("xtask test --release the_real_llama_server_answers", RUN),
+    ("xtask test --release the_real_llama_server_answers rootless_podman", RUN),
     (
         "xtask test --release wherever_it_does_from_the_disk",
         &[":load/src/medium", ":config/src/hub_command/memory"],
