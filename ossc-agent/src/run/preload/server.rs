@@ -201,6 +201,23 @@ fn is_served_early(range: ByteRange, size: u64) -> bool {
     size > HEAD_BYTES + TAIL_BYTES && (range.end() <= HEAD_BYTES || range.start() >= size - TAIL_BYTES)
 }
 
+/// Returns the file that the library asks for by this name.
+///
+/// A complete file on a slow disk may also be served from memory. The library names such a file by its inode and
+/// its modification time. So an edited file is not found here, and the program reads it from the disk.
+///
+/// But the repair of a damaged file changes the modification time too, and the program must not read the damaged
+/// bytes on the disk. So until the repair has finished, the inode alone identifies the file.
+fn find<'a>(by_name: &'a HashMap<Vec<u8>, Arc<File>>, name: &[u8]) -> Option<&'a Arc<File>> {
+    if let Some(file) = by_name.get(name) {
+        return Some(file);
+    }
+
+    let mut in_repair = by_name.iter().filter(|(_, file)| file.repairs_copy());
+    let (_, file) = in_repair.find(|(known_name, _)| ColdFile::is_same_inode(known_name, name))?;
+    Some(file)
+}
+
 impl Server {
     /// Creates the placeholders (the links that stand in for incomplete files), and starts the thread that answers the
     /// library. The thread answers until the returned server is dropped.
@@ -256,7 +273,7 @@ impl Server {
             return reply(&socket, READY);
         }
         let Some(request) = Request::parse(message) else { return };
-        let Some(file) = self.find(request.name) else {
+        let Some(file) = find(&self.by_name, request.name) else {
             return reply(&socket, FAILED);
         };
 
@@ -270,23 +287,6 @@ impl Server {
             }
             Some(_) => self.serve_whole_file(socket, file),
         }
-    }
-
-    /// Returns the file that the library asks for by this name.
-    ///
-    /// A complete file on a slow disk may also be served from memory. The library names such a file by its inode and
-    /// its modification time. So an edited file is not found here, and the program reads it from the disk.
-    ///
-    /// But the repair of a damaged file changes the modification time too, and the program must not read the damaged
-    /// bytes on the disk. So until the repair has finished, the inode alone identifies the file.
-    fn find(&self, name: &[u8]) -> Option<&Arc<File>> {
-        if let Some(file) = self.by_name.get(name) {
-            return Some(file);
-        }
-
-        let mut in_repair = self.by_name.iter().filter(|(_, file)| file.repairs_copy());
-        let (_, file) = in_repair.find(|(known_name, _)| ColdFile::is_same_inode(known_name, name))?;
-        Some(file)
     }
 
     /// Answers as soon as this range has arrived.
@@ -382,5 +382,76 @@ impl Server {
             tid: 0,
             at_ns: ossc_sys::process::monotonic_ns(),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+    use std::os::unix::fs::MetadataExt;
+    use std::time::SystemTime;
+
+    use super::*;
+    use ossc_base::{BlockIndex, ETag, Polynomial, SourceId};
+    use ossc_modeldir::MIN_ANONYMOUS_BYTES;
+    use ossc_sys::crc64::Crc64;
+
+    /// Completes a file of one block.
+    fn fill(file: &File) -> anyhow::Result<()> {
+        let bytes = vec![7; file.size().try_into()?];
+        let mut crc64 = Crc64::new(Polynomial::Xz);
+        crc64.update(&bytes);
+
+        file.write_block_if_missing(BlockIndex(0), &bytes, crc64.value())?;
+        file.finalize()?;
+        Ok(())
+    }
+
+    /// The name by which the library asks for a file on the disk.
+    fn name_of(file: &File) -> io::Result<Vec<u8>> {
+        let metadata = file.path().metadata()?;
+        let modified = [metadata.mtime(), metadata.mtime_nsec()];
+        Ok(ColdFile { device: metadata.dev(), inode: metadata.ino(), modified }.to_string().into())
+    }
+
+    #[test]
+    fn a_copy_that_is_written_to_is_served_from_memory_only_during_its_repair() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let object = Object {
+            key: "shard".to_owned(),
+            name: "shard".to_owned(),
+            size: MIN_ANONYMOUS_BYTES,
+            etag: ETag::new("v1"),
+            modified: SystemTime::UNIX_EPOCH,
+            digest: None,
+            polynomial: Polynomial::Xz,
+            source: SourceId::default(),
+        };
+        let config = ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: None };
+        let stored = ModelFiles::open(&config, vec![object])?;
+        let copy = &stored.files()[0];
+        fill(copy)?;
+        stored.publish_all()?;
+
+        let in_memory = stored.stand_in(&HashSet::from(["shard".to_owned()]))?.unwrap();
+        fill(&in_memory.files()[0])?;
+        let by_name = HashMap::from([(name_of(copy)?, Arc::clone(&in_memory.files()[0]))]);
+        assert!(find(&by_name, &name_of(copy)?).is_some());
+
+        // A write has this effect, whether it is an edit or a step of the repair.
+        let write = || copy.open()?.set_modified(SystemTime::now());
+        write()?;
+        assert!(find(&by_name, &name_of(copy)?).is_none(), "an edit is read from the disk");
+
+        // The copy turns out to be damaged. A cancelled repair stays at its first block.
+        copy.invalidate();
+        stored.write_behind(&in_memory, &AtomicBool::new(true))?;
+        assert!(find(&by_name, &name_of(copy)?).is_some(), "the program would map the damaged bytes");
+        assert!(find(&by_name, b"0-0-0-0").is_none(), "that is another inode");
+
+        stored.write_behind(&in_memory, &AtomicBool::new(false))?;
+        write()?;
+        assert!(find(&by_name, &name_of(copy)?).is_none(), "an edit after the repair is read from the disk");
+        Ok(())
     }
 }
