@@ -27,7 +27,7 @@ fn download(machine: &Machine) -> AgentCommand {
 }
 
 /// The status of the load of this machine's model, as `status` alone lists it. Other tests have loads of the same user.
-fn listed_status(machine: &Machine) -> anyhow::Result<Value> {
+pub(super) fn listed_status(machine: &Machine) -> anyhow::Result<Value> {
     eventually(|| {
         let lines = expect(agent(machine, &["status", "--json"])?.env_remove("MODEL_DIR"), exit::OK)?;
         let is_own = |status: &Value| {

@@ -4,11 +4,13 @@
 //! upload makes each shard a byte longer, so a size names the version.
 
 use anyhow::ensure;
+use e2e::eventually::eventually;
 use e2e::origin::PREFIX;
 use oss_server::{Fault, Object, Operation, Rule};
 
 use super::super::in_memory::{SHARD_BYTES, fill_disk};
 use super::super::machine::Machine;
+use super::super::monitoring::listed_status;
 use super::tree::{
     AWAIT_COPY, AWAIT_UPLOAD, FIRST, SECOND, listings, put, shell_across, shell_across_upload, upload,
 };
@@ -101,6 +103,30 @@ fn a_restart_gets_the_version_that_was_uploaded_during_the_first_load() -> anyho
         stall.remove();
     })?;
     expect_output(&output, &lines(&[NEW])).map(drop)
+}
+
+#[test]
+fn an_engine_that_waits_during_an_upload_fails_and_its_restart_gets_the_new_version() -> anyhow::Result<()> {
+    let machine = machine_with_engine()?;
+    let faults = machine.site.origin().server().faults();
+    let stall = faults.add(Machine::stall("*.bin"));
+    // The server chooses a response before it stalls. Without this rule, it would still send the old version.
+    let refusal = faults.add(Rule::new(Fault::Replaced).operation(Operation::Get).key("*.bin"));
+
+    let mut engine_waits = Ok(());
+    let output = shell_across(&machine, "touch ~/waits; engine || { echo failed; engine; }", || {
+        engine_waits = eventually(|| {
+            let status = listed_status(&machine)?;
+            ensure!(status["readers"]["waiting"][0].is_object(), "{status}");
+            Ok(())
+        });
+        upload(&machine);
+        refusal.remove();
+        stall.remove();
+    })?;
+
+    engine_waits?;
+    expect_output(&output, &format!("failed\n{NEW}")).map(drop)
 }
 
 #[test]
