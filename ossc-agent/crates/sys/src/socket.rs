@@ -52,7 +52,12 @@ fn tcp_socket(remote: SocketAddr, source: Option<&Nic>) -> io::Result<TcpStream>
                 _ => error,
             })?;
         }
-        Some(Nic::Interface(name)) => socket.bind_device(Some(name.as_bytes()))?,
+        Some(Nic::Interface(name)) => socket.bind_device(Some(name.as_bytes())).map_err(|error| {
+            if error.raw_os_error() != Some(Errno::ENODEV as i32) {
+                return error;
+            }
+            io::Error::other("this machine has no NIC of that name; hint: check `--nic` against `ip link`")
+        })?,
         None => {}
     }
     Ok(socket.into())
@@ -215,7 +220,7 @@ mod tests {
         let error = tcp_socket(remote, Some(&"192.0.2.1".parse().unwrap())).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AddrNotAvailable);
         let error = tcp_socket(remote, Some(&"no-such-nic".parse().unwrap())).unwrap_err();
-        assert_eq!(error.raw_os_error(), Some(Errno::ENODEV as i32));
+        assert!(error.to_string().contains("no NIC of that name"), "{error}");
     }
 
     #[test]
