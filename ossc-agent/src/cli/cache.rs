@@ -129,7 +129,8 @@ fn as_json(entry: &Entry) -> Value {
         "model_dir": entry.model_dir.to_string_lossy(),
         "bytes": entry.bytes,
         "last_used": format!("{:.0}", entry.last_used),
-        "complete": entry.is_complete,
+        "complete": entry.is_complete && !entry.is_modified,
+        "modified": entry.is_modified,
         "in_memory": is_in_memory(entry),
         "in_use": entry.is_in_use,
     })
@@ -143,7 +144,9 @@ fn print_table(entries: &[Entry]) {
 
     print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
     for entry in entries {
-        let state = if entry.is_complete {
+        let state = if entry.is_modified {
+            "modified"
+        } else if entry.is_complete {
             "complete"
         } else if is_in_memory(entry) {
             "in memory"

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 
 use super::dirs::{self, BLOCK_BYTES, URL_FILE, VersionDir};
 use crate::error::{Error, LoadError};
-use ossc_base::{ByteSize, error_chain};
+use ossc_base::{ByteSize, Object, error_chain};
 use ossc_config::{Environment, UrlCache};
 use ossc_load::other_users::is_unfinished;
 use ossc_modeldir::Error::{NoMemory, NoSpace};
@@ -43,7 +43,10 @@ pub(crate) struct Entry {
     pub(crate) bytes: u64,
     /// When a program last started on any version in the folder of the URL.
     pub(crate) last_used: Timestamp,
+    /// Whether a load has finished, and all its files exist.
     pub(crate) is_complete: bool,
+    /// Whether a file of a complete entry has another size than its object, because it was truncated or edited.
+    pub(crate) is_modified: bool,
     pub(crate) is_in_use: bool,
 }
 
@@ -103,6 +106,11 @@ impl UrlFolder {
         let mut tree = FileTree::default();
         tree.add(&dir.path, |_| false).ok();
 
+        let objects = recorded_objects(&dir.path).unwrap_or_default();
+        let size_of = |object: &Object| Some(dir.path.join(&object.name).metadata().ok()?.len());
+        let has_all_files = !objects.is_empty() && objects.iter().all(|object| size_of(object).is_some());
+        let is_complete = has_all_files && !is_unfinished(&dir.path);
+
         Some(Entry {
             url: self.url.trim_end_matches(['/', '\n']).to_owned(),
             model_dir: dir.path.clone(),
@@ -111,7 +119,8 @@ impl UrlFolder {
             last_listed: dir.last_listed(),
             bytes: tree.files.iter().map(|(_, file)| file.blocks() * BLOCK_BYTES).sum(),
             last_used: self.last_used,
-            is_complete: !is_unfinished(&dir.path) && has_recorded_files(&dir.path),
+            is_complete,
+            is_modified: is_complete && objects.iter().any(|object| size_of(object) != Some(object.size)),
             is_in_use: dir.is_in_use(),
         })
     }
@@ -120,12 +129,6 @@ impl UrlFolder {
 fn modified(path: &Path) -> Option<Timestamp> {
     let time = path.metadata().ok()?.modified().ok()?;
     Some(time.try_into().unwrap_or_default())
-}
-
-/// Whether a load has recorded objects in the directory, and each of them has a file.
-fn has_recorded_files(model_dir: &Path) -> bool {
-    let objects = recorded_objects(model_dir).unwrap_or_default();
-    !objects.is_empty() && objects.iter().all(|object| model_dir.join(&object.name).exists())
 }
 
 /// Extracts CHOICE, the hash that identifies a subset of the URL's files, from the name of a model directory.

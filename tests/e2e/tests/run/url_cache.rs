@@ -120,6 +120,22 @@ fn a_model_is_listed_and_stays_while_it_is_in_use() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_model_with_a_truncated_shard_is_listed_as_modified_and_not_pruned() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let folder = load(&machine, machine.run(), &[&url])?;
+    fs::File::options().write(true).open(folder.join("model-00001-of-00002.bin"))?.set_len(9)?;
+
+    let entry = &entries(&machine)?[0];
+    ensure!(entry["complete"] == false && entry["modified"] == true, "{entry}");
+    let table = expect(&mut agent(&machine, &["cache", "ls"])?, exit::OK)?;
+    ensure!(table.contains("  modified  "), "{table}");
+
+    // The file may hold an edit of the user.
+    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
+    Ok(())
+}
+
+#[test]
 fn prune_keeps_the_newest_complete_version_and_the_folders_of_others() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     let (old_place, new_place) = (machine.home().join(".cache/ossc/models"), machine.home().join("new"));
