@@ -40,6 +40,7 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Settings of the fetcher.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent of each other")]
 pub struct Config {
     /// Worker threads.
     pub threads: NonZeroU32,
@@ -77,6 +78,9 @@ pub struct Config {
     /// measured. Waiting for the measurement would not help these readers, because it takes as long as the first
     /// blocks do.
     pub has_early_readers: bool,
+    /// Whether the last load of these files was stopped or killed. If so, connections share their first blocks, so
+    /// that another stop loses little.
+    pub follows_stop: bool,
 }
 
 impl Config {
@@ -124,6 +128,7 @@ impl Default for Config {
             is_paused: false,
             has_copy: false,
             has_early_readers: false,
+            follows_stop: false,
         }
     }
 }

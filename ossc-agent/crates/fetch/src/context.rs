@@ -50,6 +50,10 @@ const BLOCK_BUFFERS: usize = 2;
 /// wait, bytes arrive in bursts, which say nothing about the speed of their senders.
 const MAX_BANDWIDTH_WAIT: Duration = Duration::from_millis(500);
 
+/// Number of blocks that a resumed load fetches before it requests whole blocks from a slow link again. A stop then
+/// loses one block for each of about ten connections, which is less than a third of what has arrived.
+const RESUMING_BLOCKS: u64 = 32;
+
 /// State that all connections share.
 pub(super) struct FetchContext {
     pub(super) model: Arc<ModelFiles>,
@@ -101,15 +105,16 @@ pub(super) struct FetchContext {
     pub(super) unrecorded: Lock<Vec<Arc<File>>>,
     pub(super) buffers: Buffers,
     pub(super) peers: Option<Peers>,
-    /// If set, no block is fetched in parts. This is needed in two cases:
+    /// If set, no block is split for a reader or at the end of the load. There are two cases:
     ///
-    /// - Blocks also come from a copy of the model on disk. Such a block is written before it is verified, so it
-    ///   could overwrite slices that readers are already reading.
+    /// - Blocks also come from a copy of the model on disk, which delivers whole blocks.
     /// - The files are streamed, which means that each block is passed on to a decoder and not stored. A streamed
     ///   file serves only whole blocks.
     has_whole_blocks: bool,
     /// See [`Config::has_early_readers`].
     has_early_readers: bool,
+    /// The number of fetched bytes at which [`Self::is_resuming`] ends. See [`Config::follows_stop`].
+    resuming_bytes: u64,
 }
 
 impl FetchContext {
@@ -139,12 +144,16 @@ impl FetchContext {
         // connections.
         let max_connections = config.max_connections.get().min(max_by_descriptors.max(connections));
 
+        let resuming_bytes =
+            if config.follows_stop { RESUMING_BLOCKS * largest_block.unwrap_or(0) } else { 0 };
+
         Ok(Self {
             checksums: Checksums::new(model.files().len()),
             write_slots,
             hashers: Hashers::new(threads as usize).map_err(|source| StartError { number: 0, source })?,
             has_whole_blocks: config.has_copy || model.is_streamed(),
             has_early_readers: config.has_early_readers,
+            resuming_bytes,
             model,
             queue,
             nics: NicBalancer::new(config.nics.len(), now),
@@ -194,7 +203,14 @@ impl FetchContext {
         if self.has_whole_blocks {
             return None;
         }
-        PartPolicy::new(file.layout().block_size(), path)
+
+        let block_size = file.layout().block_size();
+        let mut policy = PartPolicy::new(block_size, path)?;
+        if self.is_resuming() {
+            // The spare connections would begin all blocks of a longer read at once.
+            policy.max_read_bytes = block_size.bytes();
+        }
+        Some(policy)
     }
 
     /// Size of the parts into which the last blocks of the load are split, or `None` if these blocks stay whole. With
@@ -208,9 +224,25 @@ impl FetchContext {
         self.connections.with(|path| request_size::last_part_bytes(path, block_size))
     }
 
-    /// Whether blocks may be fetched in parts that no reader waits for.
+    /// Whether the last blocks and preempted blocks may be fetched in parts.
     pub(super) fn may_split(&self) -> bool {
-        !self.has_whole_blocks && self.queue.has_no_peers() && !self.nics.has_several()
+        !self.has_whole_blocks && self.has_one_path()
+    }
+
+    /// Whether all requests go to the object store, and through the same NIC.
+    fn has_one_path(&self) -> bool {
+        self.queue.has_no_peers() && !self.nics.has_several()
+    }
+
+    /// Whether this load continues an interrupted one, and has fetched little so far.
+    ///
+    /// A stop keeps only whole blocks. If each connection of a slow link had a block of its own, a short start would
+    /// complete none. So while this is true, requests may be smaller than a block, and all connections finish one
+    /// block before they begin the next. A first load does not do so, because it costs each connection a round trip.
+    pub(super) fn is_resuming(&self) -> bool {
+        self.resuming_bytes > 0
+            && self.queue.counts().bytes_fetched < self.resuming_bytes
+            && self.has_one_path()
     }
 
     /// Releases the readers whose bytes arrived before the rest of their blocks.

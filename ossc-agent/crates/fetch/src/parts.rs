@@ -10,7 +10,7 @@
 //!
 //! The last blocks of a load are also split if they take long, so that all connections work until the end. The same
 //! is done with the rest of a block whose request was *preempted*, which means aborted in order to reduce the number
-//! of connections on a full link.
+//! of connections on a full link, and with the first blocks of a resumed load (see `FetchContext::is_resuming`).
 //!
 //! A store is *distant* if it is known to answer each request late, and *near* otherwise.
 
@@ -62,6 +62,8 @@ pub(super) struct PartPolicy {
     pub(super) part_bytes: u64,
     /// Whether parts are also fetched from blocks in flight, and not only from missing blocks.
     pub(super) may_hedge: bool,
+    /// Longer reads wait for their whole blocks.
+    pub(super) max_read_bytes: u64,
 }
 
 /// The measurements of the network path from which a [`PartPolicy`] is derived.
@@ -92,8 +94,19 @@ impl PartPolicy {
         let has_parts = may_hedge || (is_slow && path.is_presumed_distant);
         // A part should take at least one latency to arrive.
         let part_bytes = MIN_PART_BYTES.max(bytes_in(path.latency).unwrap_or(0));
-        has_parts.then_some(Self { part_bytes, may_hedge })
+        has_parts.then_some(Self { part_bytes, may_hedge, max_read_bytes: u64::MAX })
     }
+}
+
+/// Why a block is fetched in parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A reader waits for some of its slices.
+    Reader,
+    /// It is one of the load's last blocks, or its request was preempted. `part_bytes` limits all its parts.
+    Spread,
+    /// It is one of the first blocks of a resumed load. Each connection takes a part of the size of its requests.
+    Resume,
 }
 
 /// A block with parts. Each set of slices is a bitmap.
@@ -113,10 +126,7 @@ struct SplitBlock {
     rest: u128,
     /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
-    /// Whether the block was split in order to spread it over connections, and not for a reader. That applies to the
-    /// last blocks of the load, and to the rest of a preempted block. `part_bytes` then limits all parts of the
-    /// block.
-    is_last: bool,
+    purpose: Purpose,
     /// Number of parts in flight.
     running: u32,
     retries: u32,
@@ -129,7 +139,7 @@ pub(super) struct Parts {
     /// Used part of the budget for hedging, in bytes. Each block that arrives refills the budget a little.
     hedged: u64,
     /// Number of blocks for which fetching in parts has failed. After the first such failure, the last blocks of the
-    /// load are no longer split.
+    /// load and the first blocks of a resumed load are no longer split.
     failures: u32,
     /// Blocks that peers (other nodes) are sending. A peer's bytes are written before they are verified, so no parts
     /// of these blocks are fetched.
@@ -191,15 +201,26 @@ impl Parts {
         extent: &Extent,
         part_bytes: u64,
     ) -> Option<Part> {
+        if !scheduler.is_last_round() {
+            return None;
+        }
+        self.split(extent, scheduler.layout(extent.file)?, part_bytes, Purpose::Spread)
+    }
+
+    /// Like [`Self::split_last`], for a block of a resumed load. Only the first part has `part_bytes`.
+    pub(super) fn split_resumed(&mut self, extent: &Extent, layout: Layout, part_bytes: u64) -> Option<Part> {
+        self.split(extent, layout, part_bytes, Purpose::Resume)
+    }
+
+    fn split(&mut self, extent: &Extent, layout: Layout, part_bytes: u64, purpose: Purpose) -> Option<Part> {
         let file = extent.file;
         let block = BlockIndex(extent.blocks.start);
-        let is_last = extent.blocks.len() == 1 && scheduler.is_last_round();
-        if !is_last || self.failures > 0 || self.position(file, block).is_some() {
+        if extent.blocks.len() != 1 || self.failures > 0 || self.position(file, block).is_some() {
             return None;
         }
 
-        let mut split = SplitBlock::new((file, block, scheduler.layout(file)?), part_bytes);
-        split.is_last = true;
+        let mut split = SplitBlock::new((file, block, layout), part_bytes);
+        split.purpose = purpose;
         split.claim();
 
         let is_awaited = false;
@@ -228,7 +249,7 @@ impl Parts {
 
         split.claim();
         split.rest &= split.layout.slices_of(split.block, ByteRange::new(from, split.layout.size()));
-        split.is_last = true;
+        split.purpose = Purpose::Spread;
         split.part_bytes = part_bytes;
         if split.is_idle() {
             return false;
@@ -272,9 +293,21 @@ impl Parts {
     /// Hands out the next part that no reader waits for, of about `request_bytes` bytes.
     pub(super) fn next_rest(&mut self, request_bytes: u64) -> Option<Part> {
         let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
-        let bytes = if split.is_last { split.part_bytes } else { request_bytes.max(2 * split.part_bytes) };
+        let bytes = match split.purpose {
+            Purpose::Reader => request_bytes.max(2 * split.part_bytes),
+            Purpose::Spread => split.part_bytes,
+            Purpose::Resume => request_bytes,
+        };
         let is_awaited = false;
         Some(split.take(is_awaited, bytes))
+    }
+
+    /// Like [`Self::next`], but only for the blocks of [`Self::split_resumed`].
+    pub(super) fn next_resumed(&mut self, request_bytes: u64) -> Option<Part> {
+        let mut resumed = self.blocks.iter_mut().filter(|split| split.purpose == Purpose::Resume);
+        let split = resumed.find(|split| split.awaited != 0 || split.rest != 0)?;
+        let is_awaited = split.awaited != 0;
+        Some(split.take(is_awaited, request_bytes))
     }
 
     /// Queues a failed part again. Must be called before [`Self::end`] for that part. Returns false if the part may
@@ -286,13 +319,13 @@ impl Parts {
             return false;
         }
 
-        let slices = match (split.is_last, split.is_claimed) {
-            (true, _) => &mut split.rest,
+        let slices = match (split.purpose, split.is_claimed) {
+            (Purpose::Spread | Purpose::Resume, _) => &mut split.rest,
             // The part is a hedge. Without a retry, its reader would have to wait for the whole block.
-            (false, false) => &mut split.awaited,
+            (Purpose::Reader, false) => &mut split.awaited,
             // The block was split for a reader. The part is not retried, because `end` lets the caller queue the
             // whole block again.
-            (false, true) => return false,
+            (Purpose::Reader, true) => return false,
         };
 
         *slices |= split.layout.slices_of(part.block, part.range);
@@ -354,7 +387,7 @@ impl SplitBlock {
             awaited: 0,
             rest: 0,
             part_bytes,
-            is_last: false,
+            purpose: Purpose::Reader,
             running: 0,
             retries: 0,
         }

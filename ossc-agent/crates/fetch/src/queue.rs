@@ -315,7 +315,10 @@ impl Queue {
                 return Ok(Work::Finalize(file));
             }
             if state.closing {
-                return Ok(Work::Shutdown);
+                // The blocks in flight may still arrive, also those that the connections of a resumed load share.
+                let Some(part) = state.parts.next_resumed(request_bytes) else { return Ok(Work::Shutdown) };
+                state.counts.requests += 1;
+                return Ok(Work::Part(part));
             }
             let peers_came_or_left = mode.is_some_and(|(_, mode)| {
                 let has_no_peers = mode == PeerMode::NoPeers;

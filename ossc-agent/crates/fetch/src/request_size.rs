@@ -97,6 +97,11 @@ impl RequestSizer {
         jittered as u64
     }
 
+    /// Whether a body has arrived on the connection.
+    pub(super) fn is_measured(&self) -> bool {
+        self.speed().is_some()
+    }
+
     /// Whether the connection is fast enough to deserve a large buffer (see `FAST_SPEED`).
     pub(super) fn is_fast(&self) -> bool {
         self.speed().is_some_and(|speed| speed >= FAST_SPEED)

@@ -7,6 +7,7 @@ mod interleaving;
 mod parts;
 mod queue;
 mod reader_timeout;
+mod resumed;
 mod simulation;
 mod streamed;
 
@@ -83,6 +84,7 @@ impl Load {
             max_connections: NonZeroU32::new(threads * connections).unwrap(),
             // With a copy, no block has parts. Otherwise a busy machine looks like a slow path, and small blocks are hedged.
             has_copy: model.files().iter().all(|file| file.layout().block_size().bytes() == BLOCK),
+            follows_stop: model.report().resumed.files > 0,
             ..Config::default()
         };
         let (sender, events) = unbounded_channel();

@@ -49,6 +49,8 @@ const MAX_CONSECUTIVE_STALLS: u32 = 6;
 /// A request for whole blocks counts as stalled only if later requests are served before it. The stall detector
 /// cannot make that comparison for a part, so a part has a fixed timeout instead.
 const PART_TIMEOUTS: u32 = 2;
+/// Replaces `PART_TIMEOUTS` while a load is resuming. On a slow link, a part may wait for seconds behind the others.
+const RESUMING_PART_TIMEOUTS: u32 = 4;
 
 /// The sender of a body.
 pub(super) enum Sender<'a> {
@@ -325,12 +327,14 @@ impl<'a> Transfer<'a> {
         result
     }
 
-    /// Fetches a part of the first remaining block, and nothing else.
+    /// Fetches a part of the first remaining block, and nothing else. `is_resuming` means that the part stands in for
+    /// an ordinary request (see [`FetchContext::is_resuming`]).
     pub(super) async fn fetch_part(
-        mut self,
+        &mut self,
         source: &mut impl Connection,
         part: &Part,
         is_new_connection: bool,
+        is_resuming: bool,
     ) -> Result<AfterBlock, RequestError> {
         let FetchContext { stall_detector, connections, .. } = self.shared;
         self.position = part.range.start();
@@ -338,18 +342,22 @@ impl<'a> Transfer<'a> {
         let is_fast = false;
         self.choose_chunk_size(is_fast);
 
+        let timeouts = if is_resuming { RESUMING_PART_TIMEOUTS } else { PART_TIMEOUTS };
         // These arguments select the plain stall timeout: no earlier stalls, and no speculative timeout.
-        let limit = stall_detector.timeout(0, true).duration.saturating_mul(PART_TIMEOUTS);
+        let limit = stall_detector.timeout(0, true).duration.saturating_mul(timeouts);
         // A part is measured for the connection controller only if no reader waits for it, and only if the round trip
         // to the store is long (`rtt` is then `Some`). With a short round trip, the whole part is already in the
-        // kernel's buffer when the timing begins, so the measured speed would be wrong.
-        let is_measured = !part.is_awaited && connections.with(|path| path.rtt().is_some());
+        // kernel's buffer when the timing begins, so the measured speed would be wrong. But a resuming load may have
+        // no other requests to measure, and leaves the parts as soon as they are fast.
+        let is_measured = is_resuming || (!part.is_awaited && connections.with(|path| path.rtt().is_some()));
         // The meter does not count a new connection as busy before `on_response`. An unmeasured part never calls
         // `on_response`, so declaring its connection as new keeps it out of that count.
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);
 
+        let sent_at = Instant::now();
         let response = timeout(limit, source.get(self.file.object(), part.range)).await;
         let mut body = response.unwrap_or(Err(RequestError::Stalled { silent: false }))?;
+        self.latency = sent_at.elapsed();
         if is_measured {
             meter.on_response(&mut body);
         } else {

@@ -42,7 +42,7 @@ use super::retry::Retry;
 use super::terms::{self, Choice};
 use super::transfer::Transfer;
 use super::watchers;
-use ossc_base::{Extent, Priority, error_chain};
+use ossc_base::{BlockIndex, Extent, Layout, Priority, error_chain};
 use ossc_modeldir::File;
 use ossc_origin::Error as OriginError;
 use ossc_peer::OriginLease;
@@ -202,14 +202,11 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source = (self.connector)(self.nic);
             }
 
+            let bytes = if is_active { self.request_bytes() } else { 0 };
             // `released` completes if this connection is given up while it waits for work. That happens when the
             // network or the store accepts only a few connections.
             let released = idle::released(&mut self.source, self.shared.peers.is_some());
             if is_active {
-                let block_bytes =
-                    self.shared.model.files().first().map_or(0, |file| file.layout().block_size().bytes());
-                let bytes = connections
-                    .with(|path| self.request_sizer.next_request_bytes(path, block_bytes, fastrand::f64()));
                 tokio::select! {
                     biased;
                     work = queue.next(bytes, self.thread as usize, has_no_peers) => return work,
@@ -235,6 +232,34 @@ impl<C: Connection + 'static> Worker<C> {
         }
     }
 
+    /// The size that the next request should have. It is rounded to whole blocks, unless it is for a part.
+    fn request_bytes(&self) -> u64 {
+        let FetchContext { model, connections, .. } = &*self.shared;
+        if !self.request_sizer.is_measured() && self.shared.is_resuming() {
+            return Layout::SLICE_BYTES;
+        }
+
+        let block_bytes = model.files().first().map_or(0, |file| file.layout().block_size().bytes());
+        connections.with(|path| self.request_sizer.next_request_bytes(path, block_bytes, fastrand::f64()))
+    }
+
+    /// While the load is resuming, splits a block that is much larger than this connection's requests. Returns the
+    /// first part.
+    fn split_resumed(&self, file: &File, extent: &Extent) -> Option<Part> {
+        if !self.shared.is_resuming() {
+            return None;
+        }
+
+        let part_bytes = self.request_bytes().max(Layout::SLICE_BYTES);
+        let block_bytes = file.layout().range_of(BlockIndex(extent.blocks.start)).len();
+        // If only Xet has the object, each part would discard the first bytes of its term.
+        let needs_terms = || self.source.xet(file.object()).is_some_and(|xet| xet.is_required(file.object()));
+        if part_bytes > block_bytes / 2 || needs_terms() {
+            return None;
+        }
+        self.shared.queue.split_resumed(extent, file.layout(), part_bytes)
+    }
+
     /// Reports a request to the object store to the connection controller.
     ///
     /// The first request of the load also starts the task that notices a late first response. The first request for a
@@ -244,7 +269,9 @@ impl<C: Connection + 'static> Worker<C> {
         self.shared.connections.with(|path| path.on_request(bytes, remaining));
 
         let had_begun = self.shared.has_begun.swap(true, Ordering::Relaxed);
-        if !had_begun {
+        // A late response does not show whether the link is fast. If it is slow, the connections of a distant store
+        // would need seconds for one slice each, so a resuming load adds connections only as its throughput grows.
+        if !had_begun && !self.shared.is_resuming() {
             spawn_local(watchers::first_response(
                 Arc::clone(&self.shared),
                 self.source.dial_stats(file.object()),
@@ -263,19 +290,30 @@ impl<C: Connection + 'static> Worker<C> {
     /// Fetches a part, and reports the result to the queue.
     ///
     /// A failed part is normally not retried. It is retried a few times in three cases: the network path loses
-    /// packets, the part stalls while a reader waits for it, or its connection is far slower than the others. If the
-    /// last try fails, the whole block is fetched like any other block, with the usual retries and error reports.
+    /// packets, the part stalls while a reader waits for it or the load is resuming, or its connection is far slower
+    /// than the others. If the last try fails, the whole block is fetched like any other block, with the usual retries
+    /// and error reports.
     async fn fetch_part(&mut self, part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
         let Some(file) = shared.model.file(part.file) else { return };
 
+        let is_resuming = !part.is_awaited && shared.is_resuming();
+        if is_resuming {
+            self.begin_request(file, part.range.len());
+        }
+
         let tries = 1;
         self.source.set_purpose(Priority::Demand, tries);
-        let transfer = Transfer::new(shared, file, part.extent(), None);
-        let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection).await;
+        let started = Instant::now();
+        let mut transfer = Transfer::new(shared, file, part.extent(), None);
+        let result = transfer.fetch_part(&mut self.source, &part, self.is_new_connection, is_resuming).await;
         self.is_new_connection = result.is_err();
         let Err(error) = result else {
+            if is_resuming {
+                self.request_sizer
+                    .record(part.range.len(), started.elapsed().saturating_sub(transfer.latency));
+            }
             let is_complete = true;
             return shared.queue.end_part(&part, is_complete);
         };
@@ -292,7 +330,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
 
         let may_retry = match error {
-            RequestError::Stalled { .. } if part.is_awaited => true,
+            RequestError::Stalled { .. } if part.is_awaited || is_resuming => true,
             RequestError::Straggler { .. } => true,
             // On a lossy path, some of many connections always stall, and fetching the whole block instead would take
             // long. The same is true on a congested path.
@@ -315,6 +353,10 @@ impl<C: Connection + 'static> Worker<C> {
             terms::balance_files(&shared, &mut extent);
         }
         let Some(file) = shared.model.file(extent.file) else { return };
+
+        if let Some(part) = self.split_resumed(file, &extent) {
+            return self.fetch_part(part).await;
+        }
 
         let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
         let Choice::Fetch(term) = choice else { return };

@@ -24,7 +24,7 @@ use super::model_dir::open_model_dir;
 use super::paths;
 use crate::error::Result;
 use ossc_base::{BlockIndex, ByteSize, Object};
-use ossc_modeldir::{File, FileRecord, ModelFiles, Staging};
+use ossc_modeldir::{File, FileRecord, Marker, ModelFiles, Staging};
 use ossc_spec::{Hub, HubCache};
 use ossc_sys::file::{AlignedBuffer, FreeSpace};
 use ossc_sys::procfs::fd_path;
@@ -207,6 +207,11 @@ pub fn write_partial_files(cache: &HubCache, model: &ModelFiles, client_download
                 ),
             }
         }
+    }
+
+    // Without its hidden files, the next load could not tell that it follows a stop. A failure only costs time.
+    if !handed_over.is_empty() && !client_downloads_next {
+        Marker::Stopped.write(model.model_dir(), "").ok();
     }
 
     let is_needless = |object: &Object| {

@@ -26,7 +26,9 @@ use crate::{bottlenecks, disk_copy, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
 use ossc_fetch::Fetcher;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{DirectoryRole, Gating, ModelFiles, ObjectsFrom, OpenReport, OtherFile, StartOptions};
+use ossc_modeldir::{
+    DirectoryRole, Gating, Marker, ModelFiles, ObjectsFrom, OpenReport, OtherFile, StartOptions,
+};
 use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
@@ -242,8 +244,9 @@ impl Layout {
         let requests = client.metrics();
         let source = if options.is_recorded { None } else { Some(client.clone()) };
         let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
+        let follows_stop = take_stop(&stored);
         let fetcher = Fetcher::start(
-            &ossc_fetch::Config { has_copy, ..options.settings },
+            &ossc_fetch::Config { has_copy, follows_stop, ..options.settings },
             Arc::clone(&model),
             client,
             peers.clone(),
@@ -347,6 +350,16 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     for (seen, advice) in bottlenecks::find(spec, directory, &missing, is_measured) {
         tracing::warn!(event = "bottleneck_expected", "{seen}; hint: {advice}");
     }
+}
+
+/// Whether the last load into this directory was stopped or killed. Removes the marker that may say so.
+fn take_stop(stored: &ModelFiles) -> bool {
+    let has_marker = Marker::Stopped.read(stored.model_dir()).is_some();
+    if has_marker {
+        // A marker that stays costs the next load only a round trip.
+        Marker::Stopped.remove(stored.model_dir()).ok();
+    }
+    has_marker || stored.report().resumed.files > 0
 }
 
 /// Whether an earlier load left blocks on disk that a file in memory can reuse.

@@ -24,15 +24,18 @@ pub enum Marker {
     Oom,
     /// Counts the unfinished loads into memory.
     MemoryAttempts,
+    /// Says that a load was stopped, although it has left no incomplete file. It has no text.
+    Stopped,
 }
 
 impl Marker {
-    const ALL: [Self; 2] = [Self::Oom, Self::MemoryAttempts];
+    const ALL: [Self; 3] = [Self::Oom, Self::MemoryAttempts, Self::Stopped];
 
     fn file_name(self) -> &'static str {
         match self {
             Self::Oom => "oom",
             Self::MemoryAttempts => "memory-attempts",
+            Self::Stopped => "stopped",
         }
     }
 

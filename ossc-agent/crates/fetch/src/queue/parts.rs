@@ -101,6 +101,10 @@ impl Queue {
             }
 
             let clipped = range.clip(layout.size());
+            if clipped.len() > policy.max_read_bytes {
+                return false;
+            }
+
             for block in layout.blocks_of(range).map(BlockIndex) {
                 // Without peers, take a missing block from the scheduler, so that the parts fetch all of it. For any
                 // other block, the reader's bytes can only be hedged.
@@ -165,6 +169,13 @@ impl Queue {
         Some(part)
     }
 
+    /// Like [`Self::split_last`], for one of the first blocks of a resumed load.
+    pub(crate) fn split_resumed(&self, extent: &Extent, layout: Layout, part_bytes: u64) -> Option<Part> {
+        let part = self.state.with(|state| state.parts.split_resumed(extent, layout, part_bytes))?;
+        self.wake();
+        Some(part)
+    }
+
     /// Whether active connections are idle because all missing blocks are in flight.
     pub(crate) fn has_idle_connections(&self) -> bool {
         self.idle.active.load(Ordering::SeqCst) > 0 && self.is_endgame()
@@ -222,7 +233,7 @@ impl Queue {
         self.part_signal.wait_until(next).await
     }
 
-    /// Queues a failed part again, if it is a hedge or belongs to one of the load's last blocks. Call this function
+    /// Queues a failed part again, unless its block was split for a reader. Call this function
     /// before [`Self::end_part`]. Returns false if the part may not be retried.
     pub(crate) fn retry_part(&self, part: &Part) -> bool {
         let is_queued = self.state.with(|state| state.parts.retry(part));

@@ -14,7 +14,8 @@ use crate::scheduler::BlockScheduler;
 use crate::{BlockState, FetchError};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, Extent, FileId, Layout, Priority};
 
-const SLICES: PartPolicy = PartPolicy { part_bytes: Layout::SLICE_BYTES, may_hedge: true };
+const SLICES: PartPolicy =
+    PartPolicy { part_bytes: Layout::SLICE_BYTES, may_hedge: true, max_read_bytes: u64::MAX };
 
 const BLOCKS: u32 = 2000;
 /// Far longer than any answer takes. After a lost wake-up, no answer arrives.

@@ -12,7 +12,7 @@ use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::REPOSITORY;
 use e2e::process::kill_together;
 use e2e::{gpu, python, user};
-use oss_server::{Dialect, Fault, Object, Rule};
+use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use super::{SMALL_BYTES, Site};
 use crate::MIB;
@@ -189,6 +189,42 @@ fn a_killed_load_resumes_from_its_blocks_and_announces_only_the_rest() -> anyhow
         let is_rest =
             ["downloading 9.0 MiB", "downloading 10.0 MiB"].iter().any(|it| way.line().contains(it));
         ensure!(is_rest, "{}", way.line());
+    }
+    Ok(())
+}
+
+#[test]
+fn the_start_after_a_stop_requests_less_than_a_block_at_first_slow() -> anyhow::Result<()> {
+    for (dialect, medium, is_killed) in [
+        (Dialect::Oss, "--in-memory", false),
+        (Dialect::Oss, "--on-disk", true),
+        (Dialect::HuggingFace, "--in-memory", true),
+        (Dialect::HuggingFace, "--on-disk", false),
+    ] {
+        let site = Site::new(dialect, SMALL_BYTES)?;
+        let server = site.machine.site.origin().server();
+        let start = site.as_root().wrapped_by(user::SETPRIV).arg(medium);
+
+        // No block arrives, as on a slow link.
+        let stall = server.faults().add(Machine::stall("*.safetensors"));
+        let mut running = start.spawn()?;
+        ensure!(stall.wait(1, TIMEOUT), "the load has not begun");
+        if is_killed {
+            site.machine.kill_all(&mut running)?;
+        } else {
+            running.terminate()?;
+            site.machine.wait_until_idle()?;
+        }
+        stall.remove();
+        ensure!(server.log().wait_idle(TIMEOUT), "a response has not ended");
+        server.log().clear();
+
+        site.expect(&site.run(&start)?, "v1", "")?;
+        site.expect_stored("v1")?;
+        ensure!(server.log().wait_idle(TIMEOUT), "a response has not ended");
+        let slices =
+            server.log().select(|entry| entry.operation == Operation::Get && entry.sent == 128 << 10);
+        ensure!(!slices.is_empty(), "{dialect:?} {medium}: {:#?}", server.log().entries());
     }
     Ok(())
 }
