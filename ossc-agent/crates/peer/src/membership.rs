@@ -13,6 +13,7 @@
 //! rotating subset of a large cluster.
 
 pub(super) mod gossip;
+pub(crate) mod poll;
 mod usual_port;
 
 use std::collections::{BTreeSet, HashMap};
@@ -25,8 +26,8 @@ use std::time::{Duration, Instant, SystemTime};
 use chitchat::ChitchatHandle;
 use tokio::task::JoinSet;
 
-use super::cluster_state::{NodeIndex, PeerAnnouncement};
-use super::connection_pool::{ConnectionPool, OutgoingRequest};
+use self::poll::{Answer, poll_member};
+use super::cluster_state::NodeIndex;
 use super::listener::UsualPort;
 use super::refusal::Refusal;
 use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
@@ -54,8 +55,6 @@ const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
 /// If a poll stays unanswered for this long, this node stops sending block requests to the member, because those
 /// requests would stall too. The requests continue as long as other data arrives from the member.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take to answer a poll with the list of its blocks.
-const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of seeds whose alternate ports are polled.
 ///
 /// A node listens on an alternate port if the usual port is taken (see `listener`), for example by a node of another
@@ -452,8 +451,6 @@ impl MemberState {
     }
 }
 
-/// A member's answer to a poll: which blocks the member has, and the status and headers of its reply.
-type Answer = (PeerAnnouncement, protocol::ResponseHead);
 type PollResult = (SocketAddr, std::io::Result<Answer>);
 
 /// Polls the members that were polled least recently. Each poll is a separate task, so a slow member does not delay
@@ -581,27 +578,6 @@ fn on_failure(inner: &PeerContext, member: SocketAddr, state: &mut MemberState, 
         let previous = std::mem::replace(state, failed);
         previous.on_gone(inner);
     }
-}
-
-/// Asks a member for its blocks. If `own_address` is given, the member also learns of this node.
-pub(super) async fn poll_member(
-    pool: &Arc<ConnectionPool>,
-    member: SocketAddr,
-    own_address: Option<SocketAddr>,
-) -> std::io::Result<Answer> {
-    let address = own_address.map(|address| ("x-ossc-address", address.to_string()));
-    let request = OutgoingRequest {
-        headers: address.as_slice(),
-        ..OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)
-    };
-
-    let (reply, body) = pool.exchange(request).await?;
-    if reply.status != 200 {
-        return Err(std::io::Error::other(format!("unexpected HTTP status {}", reply.status)));
-    }
-
-    let announcement = protocol::parse_announcement(&reply, &body).map_err(std::io::Error::other)?;
-    Ok((announcement, reply))
 }
 
 /// How often to resolve the seeds.

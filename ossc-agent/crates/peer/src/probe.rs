@@ -128,7 +128,7 @@ async fn receive_block(
 
 async fn probe_address(pool: &Arc<ConnectionPool>, address: SocketAddr) -> ProbeOutcome {
     let sent_at = Instant::now();
-    match membership::poll_member(pool, address, None).await {
+    match membership::poll::poll_member(pool, address, None).await {
         Ok((announcement, _)) => {
             let round_trip = sent_at.elapsed();
             match receive_block(pool, address, &announcement).await {

@@ -1,7 +1,7 @@
 //! Turns the URLs of stores in an engine's command into models to copy.
 //!
-//! ossc copies such a model to a local folder, and rewrites the command with a [`LocalCopy`]. The errors say why the
-//! command has to keep its URL.
+//! Such a model is copied to a local folder, and a [`LocalCopy`] rewrites the command. The errors say why the command
+//! has to keep its URL.
 
 use super::engines::ValueSyntax;
 use super::gguf_url::GgufUrl;

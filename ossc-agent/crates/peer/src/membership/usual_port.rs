@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::net::TcpListener;
 
-use super::poll_member;
+use super::poll::poll_member;
 use crate::listener::UsualPort;
 use crate::{PeerContext, server};
 

@@ -1,0 +1,36 @@
+//! Asks one member which blocks it has. The caller decides whom to ask, and when.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::cluster_state::PeerAnnouncement;
+use crate::connection_pool::{ConnectionPool, OutgoingRequest};
+use crate::protocol;
+
+/// How long a member may take to answer a poll with the list of its blocks.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A member's answer to a poll: which blocks the member has, and the status and headers of its reply.
+pub(crate) type Answer = (PeerAnnouncement, protocol::ResponseHead);
+
+/// Asks a member for its blocks. If `own_address` is given, the member also learns of this node.
+pub(crate) async fn poll_member(
+    pool: &Arc<ConnectionPool>,
+    member: SocketAddr,
+    own_address: Option<SocketAddr>,
+) -> std::io::Result<Answer> {
+    let address = own_address.map(|address| ("x-ossc-address", address.to_string()));
+    let request = OutgoingRequest {
+        headers: address.as_slice(),
+        ..OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)
+    };
+
+    let (reply, body) = pool.exchange(request).await?;
+    if reply.status != 200 {
+        return Err(std::io::Error::other(format!("unexpected HTTP status {}", reply.status)));
+    }
+
+    let announcement = protocol::parse_announcement(&reply, &body).map_err(std::io::Error::other)?;
+    Ok((announcement, reply))
+}
