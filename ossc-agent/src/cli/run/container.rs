@@ -12,6 +12,8 @@ use ossc_config::{Environment, has_known_engine};
 
 /// The programs that take Docker's command line.
 const CLIENTS: [&str; 3] = ["docker", "podman", "nerdctl"];
+/// The options of these programs themselves that take no value (docker(1), podman(1)).
+const CLIENT_SWITCHES: [&str; 6] = ["-D", "--debug", "--tls", "--tlsverify", "-r", "--remote"];
 /// Where the container finds ossc.
 const MOUNTED_PROGRAM: &str = "/ossc-agent";
 /// The folder of root that has the caches of the hubs and of ossc.
@@ -95,9 +97,17 @@ struct ClientOption<'a> {
 impl<'a> ContainerRun<'a> {
     fn parse(command: &'a [String]) -> Option<Self> {
         let program = command.iter().position(|word| CLIENTS.contains(&program_name(word)))?;
-        let length = match &command[program + 1..] {
-            [run, ..] if run == "run" => program + 2,
-            [container, run, ..] if container == "container" && run == "run" => program + 3,
+
+        // The client's own options, such as `--context NAME`, come before its subcommand.
+        let mut subcommand = program + 1;
+        while let Some(option) = command.get(subcommand).filter(|word| word.starts_with('-')) {
+            let has_next_word = !option.contains('=') && !CLIENT_SWITCHES.contains(&option.as_str());
+            subcommand += if has_next_word { 2 } else { 1 };
+        }
+
+        let length = match command.get(subcommand..)? {
+            [run, ..] if run == "run" => subcommand + 1,
+            [container, run, ..] if container == "container" && run == "run" => subcommand + 2,
             _ => return None,
         };
         let (client, mut rest) = command.split_at(length);
@@ -246,6 +256,7 @@ mod tests {
                 "docker run --entrypoint python3 -d vllm/vllm-openai serve.py",
                 "docker run -d CACHE OSSC vllm/vllm-openai run python3 serve.py",
             ),
+            ("docker -D --context x run ours", "docker -D --context x run CACHE OSSC ours run ENGINE"),
             ("docker run ours --model a/b", "docker run CACHE OSSC ours run ENGINE --model a/b"),
         ] {
             assert_eq!(line(typed).as_deref(), Some(suggested));
@@ -257,6 +268,7 @@ mod tests {
         for typed in [
             "docker",
             "docker run",
+            "docker --context",
             "docker run --name",
             "docker compose run a",
             "docker run --entrypoint /ossc-agent image run vllm serve a/b",
