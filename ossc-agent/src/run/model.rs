@@ -49,7 +49,7 @@ impl Model {
 
         let listed = version::plan(config, config, cache, IfIncomplete::UseCopy);
         let version = unless_stopped(async { Ok(listed.await?) })?;
-        let chosen = placement::choose_for_program(config, cache, &version, contents)?;
+        let chosen = placement::choose_for_program(cache, &version, contents)?;
 
         if cleaner::has_earlier_versions(cache) {
             // A failure to start the cleaner is harmless, because the next `run` then removes the earlier versions.

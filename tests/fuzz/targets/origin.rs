@@ -269,7 +269,7 @@ fn cloud_settings(bytes: &[u8]) {
         signature_v1: false,
         addressing: None,
         request_payer: false,
-        name_start: String::new(),
+        series: None,
         query: Vec::new(),
         include: Vec::new(),
         exclude: Vec::new(),

@@ -28,6 +28,7 @@ use std::ffi::OsString;
 
 pub(super) use self::copies::NamedModel;
 use self::engines::LLAMA_CPP;
+pub use self::gguf_url::whole_series;
 pub(super) use self::local_copy::LocalCopy;
 pub(super) use self::models::NoModel;
 use self::nodes::Nodes;

@@ -31,7 +31,7 @@ mod url_cache;
 pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
-pub use hub_command::{Preload, has_known_engine};
+pub use hub_command::{Preload, has_known_engine, whole_series};
 pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,

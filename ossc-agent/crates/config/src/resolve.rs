@@ -292,10 +292,10 @@ fn load_spec(
     let mut sources: Vec<_> =
         std::iter::once(settings).chain(further).map(check_source).collect::<Result<_, _>>()?;
     // A split GGUF model may lie beside any number of other objects, as at the root of a bucket.
-    if let Some(series) = program.local_copy.as_ref().and_then(|copy| copy.file.as_ref()?.series())
+    if let Some(names) = program.local_copy.as_ref().and_then(|copy| copy.file.as_ref()?.series())
         && let [source] = &mut sources[..]
     {
-        source.name_start = series.name_start;
+        source.series = Some(names.series);
     }
 
     let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, engine_env)?;

@@ -34,7 +34,7 @@ pub(super) fn check(
         endpoint: settings.endpoint.clone().unwrap_or_default(),
         bucket: location.bucket.clone(),
         prefix: location.prefix.clone(),
-        name_start: String::new(),
+        series: None,
         metadata_service: None,
         region: settings.region.clone(),
         uses_xet: false,

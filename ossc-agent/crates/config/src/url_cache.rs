@@ -20,6 +20,8 @@ const MAX_LEGACY_LETTERS: usize = 200;
 /// The folders in which the cache may hold the model of one URL. `run` later chooses one model directory among them.
 #[derive(Debug, Clone)]
 pub struct UrlCache {
+    /// The URL, as `cache ls` shows it.
+    pub url: String,
     /// The URL's folder. It contains a model directory for each combination of a version and a choice of files. A
     /// *choice of files* is the subset of the source's files that an engine reads.
     pub folder: PathBuf,
@@ -106,7 +108,7 @@ impl UrlCache {
         env: &Environment,
     ) -> Result<Self, Error> {
         let roots = Self::roots(env)?;
-        let url = source.url();
+        let url = source.named_url();
         let url = url.trim_end_matches('/');
         let endpoint = source.endpoint.trim_end_matches('/');
 
@@ -149,6 +151,7 @@ impl UrlCache {
         };
 
         Ok(Self {
+            url: source.named_url(),
             folder,
             dir_prefix: prefix_of(weights),
             superset_prefixes: supersets.iter().map(prefix_of).collect(),

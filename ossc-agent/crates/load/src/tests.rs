@@ -50,7 +50,7 @@ impl Site {
             signature_v1: false,
             addressing: None,
             request_payer: false,
-            name_start: String::new(),
+            series: None,
             query: Vec::new(),
             include: Vec::new(),
             exclude: Vec::new(),

@@ -133,9 +133,8 @@ pub struct Config {
     /// The path after the bucket. It has one of these forms: empty, a folder with or without its trailing `/`, or the
     /// key of a single object.
     pub prefix: String,
-    /// If `prefix` is a folder, a text with which all wanted names begin. A bucket then lists only those names, so the
-    /// listing's excluded objects lack all others. Usually empty.
-    pub name_start: String,
+    /// Set if the model is a series of files in the folder `prefix`, which `include` selects.
+    pub series: Option<Series>,
     /// The region. If it is `None`, the client takes the region from the endpoint, or else asks the store.
     pub region: Option<String>,
     /// The cloud's metadata service for this machine. If `region` is not set, a ModelScope source asks it for the
@@ -178,7 +177,25 @@ pub struct Config {
     pub nics: Vec<Nic>,
 }
 
+/// The files of a split model, which the user names by the URL of one of them.
+#[derive(Debug, Clone)]
+pub struct Series {
+    /// The name of that file.
+    pub named_file: String,
+    /// The text with which all names begin. A bucket lists only those names, so the listing's excluded objects lack all
+    /// others.
+    pub name_start: String,
+}
+
 impl Config {
+    /// The URL by which the user knows the model. It differs from [`Self::url`] for a series, whose folder may hold other
+    /// models.
+    #[must_use]
+    pub fn named_url(&self) -> String {
+        let file = self.series.as_ref().map_or("", |series| &series.named_file);
+        format!("{}{file}", self.url())
+    }
+
     /// URL of the model, such as `oss://bucket/prefix/` or `hf://org/name@revision/`.
     #[must_use]
     pub fn url(&self) -> String {

@@ -38,7 +38,7 @@ impl LocatedSource {
         Ok(Self {
             source,
             prefix: config.prefix.clone(),
-            filter: ObjectFilter::new(&config.include, &config.exclude)?.with_name_start(&config.name_start),
+            filter: ObjectFilter::new(&config.include, &config.exclude)?.with_series(config.series.as_ref()),
             is_located: OnceCell::new(),
         })
     }

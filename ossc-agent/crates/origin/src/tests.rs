@@ -58,7 +58,7 @@ fn config(endpoint: &str, prefix: &str) -> Config {
         signature_v1: false,
         addressing: None,
         request_payer: false,
-        name_start: String::new(),
+        series: None,
         query: Vec::new(),
         include: Vec::new(),
         exclude: Vec::new(),

@@ -29,7 +29,7 @@ pub(crate) fn run(config: &Config, program: u32) {
 
         // Taking the lock would create the folder again, after a user has removed it.
         if cache.folder.exists()
-            && let Ok(folder) = LockedFolder::lock(cache, &config.url())
+            && let Ok(folder) = LockedFolder::lock(cache)
         {
             folder.prune();
         }

@@ -59,7 +59,7 @@ pub(super) struct VersionDir {
 
 impl<'a> LockedFolder<'a> {
     /// Waits for the lock. Creates the folder if it is missing.
-    pub(super) fn lock(cache: &'a UrlCache, url: &str) -> io::Result<Self> {
+    pub(super) fn lock(cache: &'a UrlCache) -> io::Result<Self> {
         let folder = &cache.folder;
         create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
         DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(folder)?;
@@ -70,7 +70,7 @@ impl<'a> LockedFolder<'a> {
         let mut lock = open_for_lock(&folder.join(URL_FILE))?;
         lock.lock()?;
         if lock.metadata()?.len() == 0 {
-            lock.write_all(format!("{url}\n").as_bytes())?;
+            lock.write_all(format!("{}\n", cache.url).as_bytes())?;
         }
         Ok(Self { cache, _lock: lock })
     }

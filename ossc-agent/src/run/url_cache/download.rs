@@ -19,7 +19,7 @@ use crate::agent::{self, Outcome};
 use crate::error::{Error, LoadError};
 use ossc_base::text::escape_control;
 use ossc_base::{ByteSize, Object, error_chain, total_size};
-use ossc_config::{Config, LoadSpec, UrlCache, Weights};
+use ossc_config::{Config, LoadSpec, UrlCache, Weights, whole_series};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
 use ossc_load::version::{Failure, SourceError as _};
@@ -134,7 +134,7 @@ fn load(
     version: &Version,
     show: ShowProgress,
 ) -> Result<(Outcome, Download), Error> {
-    let model_dir = placement::choose_dir(config, cache, version, Contents::EqualFiles)?.path;
+    let model_dir = placement::choose_dir(cache, version, Contents::EqualFiles)?.path;
     // A version that was taken from the cache, or a directory in another place of the cache, is complete already.
     if version.is_offline() || !model_dir.starts_with(&cache.folder) {
         let total = total_size(&version.objects);
@@ -149,7 +149,7 @@ fn load(
     let result = agent::download::download(config, &spec, Target::ModelDir, show);
 
     // If this fails, the next download removes the earlier versions.
-    if let Ok(folder) = LockedFolder::lock(cache, &config.url()) {
+    if let Ok(folder) = LockedFolder::lock(cache) {
         folder.prune();
     }
     result
@@ -164,6 +164,15 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
 
     let objects = recorded_objects(&newest.path).unwrap_or_default();
+
+    // `run` loads a whole split model from the URL of one part, whereas `download` takes that part alone.
+    if objects.len() > 1
+        && let [source] = &config.sources[..]
+        && let Some(series) = whole_series(source)
+    {
+        return Ok(in_dir(LoadSpec { sources: vec![series], ..config.load.clone() }, newest.path));
+    }
+
     let has_safetensors = |prefix| {
         objects.iter().any(|object| object.name.starts_with(prefix) && object.name.ends_with(".safetensors"))
     };

@@ -15,7 +15,7 @@ use super::dirs::{self, LockedFolder, VersionDir};
 use super::version::Version;
 use crate::error::Error;
 use ossc_base::{Object, total_size};
-use ossc_config::{ChosenVersion, Config, UrlCache};
+use ossc_config::{ChosenVersion, UrlCache};
 use ossc_load::medium::space_needed;
 use ossc_modeldir::{compare_read_only, copy_equal_files, link_equal_files, recorded_objects};
 use ossc_sys::file::FreeSpace;
@@ -31,12 +31,11 @@ pub(in crate::run) enum Contents {
 
 /// Chooses the directory for the program of `run`, and says how a load may use it.
 pub(in crate::run) fn choose_for_program(
-    config: &Config,
     cache: &UrlCache,
     version: &Version,
     contents: Contents,
 ) -> Result<ChosenVersion, Error> {
-    let dir = choose_dir(config, cache, version, contents)?;
+    let dir = choose_dir(cache, version, contents)?;
 
     // A load must not change a directory that belongs to a larger choice of files, so use such a directory offline.
     let is_offline = version.is_offline() || dir.is_superset(cache);
@@ -46,7 +45,6 @@ pub(in crate::run) fn choose_for_program(
 
 /// Chooses the model directory of a version, and reserves it for this process.
 pub(super) fn choose_dir(
-    config: &Config,
     cache: &UrlCache,
     version: &Version,
     contents: Contents,
@@ -66,7 +64,7 @@ pub(super) fn choose_dir(
         return Ok(copy);
     }
 
-    let error = match reserve_own_dir(config, cache, version, contents) {
+    let error = match reserve_own_dir(cache, version, contents) {
         Ok(dir) => return Ok(dir),
         Err(error) => error,
     };
@@ -104,14 +102,9 @@ fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) ->
 }
 
 /// Finds or creates the directory of a version in the URL's own folder, and reserves it.
-fn reserve_own_dir(
-    config: &Config,
-    cache: &UrlCache,
-    version: &Version,
-    contents: Contents,
-) -> Result<VersionDir, Error> {
+fn reserve_own_dir(cache: &UrlCache, version: &Version, contents: Contents) -> Result<VersionDir, Error> {
     let cache_error = |source: io::Error| Error::Cache { path: cache.folder.clone(), source };
-    let folder = LockedFolder::lock(cache, &config.url()).map_err(cache_error)?;
+    let folder = LockedFolder::lock(cache).map_err(cache_error)?;
     let name = version.name();
 
     // Reuse a directory only if its load has begun. Otherwise its setup may have been interrupted before the steps

@@ -15,6 +15,7 @@ use oss_server::{Dialect, Object, Operation};
 
 use super::machine::{Machine, expect_way};
 use super::sudo::run_as_sudoer;
+use super::url_cache::{agent, expect};
 use super::{conda, llama};
 
 /// Prints its arguments on one line. A path is replaced with the content of all files in its folder, in brackets.
@@ -167,4 +168,36 @@ fn the_real_llama_server_answers_from_the_url_of_a_series_slow() -> anyhow::Resu
     running.process().signal(Signal::SIGTERM)?;
     running.process().wait(TIMEOUT)?;
     machine.wait_until_idle()
+}
+
+#[test]
+fn each_series_of_a_folder_is_a_model_of_its_own() -> anyhow::Result<()> {
+    let machine = machine(&[
+        ("a-00001-of-00002.gguf", "a"),
+        ("a-00002-of-00002.gguf", "b"),
+        ("c-00001-of-00002.gguf", "c"),
+        ("c-00002-of-00002.gguf", "d"),
+    ])?;
+    let expect_start = |name: &str, content: &str| {
+        let wanted = format!("-m {name}[{content}] --alias @/{name}");
+        expect_engine(&machine, bare(machine.run()), &format!("llama-server -m @/{name}"), &wanted)
+    };
+    expect_start("a-00001-of-00002.gguf", "ab")?;
+    expect_start("c-00001-of-00002.gguf", "cd")?;
+
+    let url = |name: &str| format!("{BUCKET}/{name}-00001-of-00002.gguf");
+    let output = |words: &[&str]| expect(&mut agent(&machine, words)?, exit::OK);
+    let verified = output(&["verify", &url("a")])?;
+    ensure!(verified.contains("2 of 2 files"), "{verified}");
+
+    output(&["cache", "rm", &url("c")])?;
+    let listed = output(&["cache", "ls"])?;
+    ensure!(listed.contains(&url("a")) && !listed.contains(&url("c")), "{listed}");
+
+    // The model is split anew. Its old URL names nothing, so the engine gets the copy, as from an emptied folder.
+    machine.put("a-00001-of-00001.gguf", "ab");
+    for key in ["a-00001-of-00002.gguf", "a-00002-of-00002.gguf"] {
+        machine.site.origin().server().delete(key);
+    }
+    expect_start("a-00001-of-00002.gguf", "ab")
 }

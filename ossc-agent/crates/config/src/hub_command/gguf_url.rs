@@ -4,6 +4,7 @@
 //! llama.cpp is given the first, and opens the others in the same folder (`llama_split_path` in its `src/llama.cpp`).
 
 use crate::source_url;
+use ossc_origin::Series;
 
 const EXTENSION: &str = ".gguf";
 /// The number of digits with which a name gives the number of a part, and the number of all parts.
@@ -30,26 +31,47 @@ impl GgufUrl {
     }
 
     /// The series that the file belongs to. `None` if the model is not split.
-    pub(crate) fn series(&self) -> Option<Series> {
+    pub(crate) fn series(&self) -> Option<SeriesNames> {
+        SeriesNames::of(&self.name)
+    }
+}
+
+/// The names of the files of a split model.
+pub(crate) struct SeriesNames {
+    pub(crate) series: Series,
+    /// The `--include` pattern that selects them.
+    pub(crate) pattern: String,
+}
+
+impl SeriesNames {
+    fn of(file_name: &str) -> Option<Self> {
         let is_number = |text: &str| text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
 
-        let (rest, count) = self.name.strip_suffix(EXTENSION)?.rsplit_once("-of-")?;
+        let (rest, count) = file_name.strip_suffix(EXTENSION)?.rsplit_once("-of-")?;
         let (model, part) = rest.rsplit_once('-')?;
         if !is_number(part) || !is_number(count) {
             return None;
         }
 
         let pattern = format!("{}-{}-of-{count}{EXTENSION}", escape_pattern(model), "?".repeat(DIGITS));
-        Some(Series { name_start: format!("{model}-"), pattern })
+        let series = Series { named_file: file_name.to_owned(), name_start: format!("{model}-") };
+        Some(Self { series, pattern })
     }
 }
 
-/// The names of the files of a split model.
-pub(crate) struct Series {
-    /// The text with which they all begin.
-    pub(crate) name_start: String,
-    /// The `--include` pattern that selects them.
-    pub(crate) pattern: String,
+/// If `source` is one file of a split GGUF model, returns the source of that whole model.
+#[must_use]
+pub fn whole_series(source: &ossc_origin::Config) -> Option<ossc_origin::Config> {
+    let folder = source.prefix.trim_end_matches(|letter| letter != '/');
+    let SeriesNames { series, pattern } = SeriesNames::of(&source.prefix[folder.len()..])?;
+
+    Some(ossc_origin::Config {
+        prefix: folder.to_owned(),
+        series: Some(series),
+        include: vec![pattern],
+        exclude: Vec::new(),
+        ..source.clone()
+    })
 }
 
 /// A pattern that matches only this text.

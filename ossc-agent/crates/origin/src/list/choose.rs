@@ -144,6 +144,10 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
     let count = listed.len();
     let (chosen, excluded) = select_model_objects(listed, patterns);
     if chosen.is_empty() && count > 0 {
+        // The pattern of a series is not the user's. The series does not exist, whatever else its folder holds.
+        if !patterns.name_start.is_empty() {
+            return Ok(Selection::default());
+        }
         return Err(format!("all of its {count} objects are excluded; hint: check --include and --exclude"));
     }
     Ok((chosen, excluded))

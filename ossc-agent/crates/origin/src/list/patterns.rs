@@ -8,6 +8,7 @@
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
+use crate::Series;
 use crate::error::{Error, Result};
 
 /// Names of files and folders that are excluded by default, at any depth.
@@ -78,7 +79,7 @@ pub(crate) struct ObjectFilter {
     exclude: GlobList,
     /// Whether a name must match an include pattern in order to be included.
     pub(crate) is_allowlist: bool,
-    /// See [`crate::Config::name_start`].
+    /// See [`Series::name_start`]. Empty unless the model is a series.
     pub(crate) name_start: String,
 }
 
@@ -118,9 +119,10 @@ impl ObjectFilter {
         })
     }
 
-    /// Lets a bucket list only the names that begin with this text.
-    pub(crate) fn with_name_start(self, text: &str) -> Self {
-        Self { name_start: text.to_owned(), ..self }
+    /// Lets a bucket list only the names of this series.
+    pub(crate) fn with_series(self, series: Option<&Series>) -> Self {
+        let name_start = series.map(|series| series.name_start.clone()).unwrap_or_default();
+        Self { name_start, ..self }
     }
 
     /// Whether the user gave no pattern.
