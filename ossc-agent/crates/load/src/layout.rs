@@ -244,7 +244,11 @@ impl Layout {
         let requests = client.metrics();
         let source = if options.is_recorded { None } else { Some(client.clone()) };
         let has_copy = options.settings.has_copy || has_blocks_on_disk(&model, &stored);
-        let follows_stop = take_stop(&stored);
+
+        // Sharing the first blocks only helps a load whose blocks would outlast its own stop. A takeover is no stop.
+        let keeps_blocks = || matches!(medium, Medium::Disk { .. }) || check_copy(spec, &stored).is_ok();
+        let follows_stop = take_stop(&stored) && !options.is_takeover && keeps_blocks();
+
         let fetcher = Fetcher::start(
             &ossc_fetch::Config { has_copy, follows_stop, ..options.settings },
             Arc::clone(&model),
@@ -264,13 +268,7 @@ impl Layout {
         }
 
         let policy = spec.wait_mode.policy();
-        // Check whether the disk can take a copy of the model. The check is told the size of the old files that this
-        // load replaces or removes.
-        let OpenReport { replaced, unlisted, .. } = stored.report();
-        let size_of =
-            |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |metadata| metadata.len());
-        let replaced_bytes = replaced.iter().chain(unlisted).map(size_of).sum();
-        let copy_check = disk_copy::check(spec.copy_rule, &stored, replaced_bytes);
+        let copy_check = check_copy(spec, &stored);
         let placement = Placement { destination, model: stored, hub, policy, locks: None };
 
         let (cancel_sender, cancellations) = unbounded_channel();
@@ -350,6 +348,15 @@ fn log_bottlenecks(spec: &LoadSpec, model: &ModelFiles, medium: Medium) {
     for (seen, advice) in bottlenecks::find(spec, directory, &missing, is_measured) {
         tracing::warn!(event = "bottleneck_expected", "{seen}; hint: {advice}");
     }
+}
+
+/// Checks whether the disk can take a copy of the model, in place of the old files that this load replaces or removes.
+fn check_copy(spec: &LoadSpec, stored: &ModelFiles) -> Result<(), disk_copy::NoCopy> {
+    let OpenReport { replaced, unlisted, .. } = stored.report();
+    let size_of =
+        |name| stored.model_dir().join(name).symlink_metadata().map_or(0, |metadata| metadata.len());
+    let replaced_bytes = replaced.iter().chain(unlisted).map(size_of).sum();
+    disk_copy::check(spec.copy_rule, stored, replaced_bytes)
 }
 
 /// Whether the last load into this directory was stopped or killed. Removes the marker that may say so.
