@@ -135,7 +135,8 @@ fn a_file_with_wrong_chunks_comes_again_over_plain_http_slow() -> anyhow::Result
 fn a_file_that_the_hub_refuses_over_http_loads_from_xet() -> anyhow::Result<()> {
     let hub = Hub::new(16, 0)?;
     hub.refuse_plain_http();
-    hub.site.server.faults().add(Rule::new(Fault::Reset { after: MIB }).target("*xorb=*").times(2));
+    // The reset is within the first chunk, because a request for a slice reads only the beginning of its term.
+    hub.site.server.faults().add(Rule::new(Fault::Reset { after: 8 << 10 }).target("*xorb=*").times(2));
     let without_xet = hub.download().env("HF_HUB_DISABLE_XET", "1").spawn()?;
     without_xet.wait_for("request_failed")?;
     without_xet.terminate()?;
