@@ -13,10 +13,11 @@ use e2e::events::named;
 use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::{PREFIX, from_store, shards};
-use e2e::process::kill_together;
+use e2e::process::{kill_together, wait_for_exiting};
 use e2e::scratch::{run, unmount};
 use e2e::{page_cache, user};
 use nix::sched::{CloneFlags, unshare};
+use nix::unistd::Pid;
 use oss_server::{Config, Dialect, Object};
 
 use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
@@ -97,6 +98,25 @@ pub(super) fn end(machine: &Machine, nodes: impl IntoIterator<Item = Agent>) -> 
         ensure!(!ended.output.contains(KEY) && !ended.log_text().contains(KEY), "the key has leaked");
     }
     machine.wait_until_idle()
+}
+
+/// The helpers that may listen for peers, apart from the loader of a sidecar.
+fn listeners(machine: &Machine) -> anyhow::Result<Vec<Pid>> {
+    Ok([machine.processes("preload")?, machine.processes("seeder")?].concat())
+}
+
+/// Ends a node, and waits until only the listeners of `others` are left. The node's own ones outlive its program, and
+/// would take the usual port if it became free.
+pub(super) fn leave(machine: &Machine, node: Agent, others: &[Pid]) -> anyhow::Result<()> {
+    let ended = node.terminate()?;
+    ensure!(!ended.output.contains(KEY) && !ended.log_text().contains(KEY), "the key has leaked");
+
+    eventually(|| {
+        let left = listeners(machine)?;
+        ensure!(left.iter().all(|pid| others.contains(pid)), "listeners are left: {left:?}");
+        Ok(())
+    })?;
+    wait_for_exiting()
 }
 
 #[test]
@@ -188,11 +208,12 @@ fn a_job_finds_its_first_node_while_another_job_has_the_port_and_after_that() ->
         ensure!(read_by(&late)? == read_by(&first)?, "node {number} has read other bytes");
         wait_for_seeder(&late, true).map(|()| late)
     };
-    let second = check(1)?;
+    let others = listeners(&machine)?;
+    leave(&machine, check(1)?, &others)?;
     stranger.terminate()?;
     eventually(|| std::net::TcpStream::connect((ADDRESS, 7600)).err().context("the port is open").map(drop))?;
     let third = check(2)?;
-    end(&machine, [first, second, third])
+    end(&machine, [first, third])
 }
 
 #[test]

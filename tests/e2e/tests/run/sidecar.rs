@@ -10,7 +10,8 @@ use e2e::events::named;
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, wait_for_partial_load};
 use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
 use super::nodes::{
-    ADDRESS, KEY, SHARD_BYTES, end, enter_network, machine, node, read_by, start_and_read, wait_for_seeder,
+    ADDRESS, KEY, SHARD_BYTES, end, enter_network, leave, machine, node, read_by, start_and_read,
+    wait_for_seeder,
 };
 use super::partial_files::idle_log;
 use super::{VLLM, expect_model};
@@ -66,7 +67,7 @@ fn a_sidecar_serves_its_complete_model_and_then_frees_the_port_of_peers() -> any
     let (late, sent) = start_and_read(&machine, &node(&machine, 1))?;
     ensure!(sent <= SHARD_BYTES / 10, "the store has sent {sent} bytes to a peer");
     // The nodes of this test share one address, so the peer would take the port that the sidecar frees.
-    late.terminate()?;
+    leave(&machine, late, &[])?;
     let (running, sent) = start_and_read(&machine, &engine)?;
     ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
     let address =
@@ -134,6 +135,8 @@ fn a_sidecar_loads_when_its_network_comes_late() -> anyhow::Result<()> {
 
     machine.site.origin().server().set_refusing(false)?;
     sidecar.wait_for("download_completed")?;
+    // The store may count the last bytes after the sidecar has received them.
+    idle_log(&machine)?;
     let (running, sent) = start_and_read(&machine, &engine)?;
     ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
     end(&machine, [sidecar, running])
