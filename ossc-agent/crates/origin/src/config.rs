@@ -20,6 +20,7 @@ use super::endpoint::{AddressingStyle, Endpoint};
 use super::error::{Error, Result};
 use super::location::{Location, Parsed};
 use super::provider::Provider;
+use super::series::Series;
 use super::session::{Session, Signer};
 use super::settings::{SettingError, Settings, Variables};
 use super::source::Source;
@@ -175,16 +176,6 @@ pub struct Config {
     /// If the list is empty, the kernel chooses the interface. Connections for object data do not use this list: the
     /// caller passes an interface to `Client::connection` for each of them.
     pub nics: Vec<Nic>,
-}
-
-/// The files of a split model, which the user names by the URL of one of them.
-#[derive(Debug, Clone)]
-pub struct Series {
-    /// The name of that file.
-    pub named_file: String,
-    /// The text with which all names begin. A bucket lists only those names, so the listing's excluded objects lack all
-    /// others.
-    pub name_start: String,
 }
 
 impl Config {

@@ -8,8 +8,8 @@
 
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 
-use crate::Series;
 use crate::error::{Error, Result};
+use crate::series::Series;
 
 /// Names of files and folders that are excluded by default, at any depth.
 ///
