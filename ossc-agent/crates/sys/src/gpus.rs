@@ -34,13 +34,14 @@ fn count_below(root: &Path, is_x86: bool) -> usize {
     };
 
     let nodes = devices("dev", "nvidia").count();
-    let nvidia = if is_x86 {
-        // All of NVIDIA's devices with unified memory have Arm processors. So the PCI devices need no check here, which
-        // matters because gVisor shows none (google/gvisor, issue 14407), and WSL 2 shows only virtual ones.
+    let pci_devices = entries("sys/bus/pci/devices").map(|entry| entry.path());
+    let cards: Vec<_> = pci_devices.filter(|device| is_nvidia_gpu(device)).collect();
+    let nvidia = if cards.is_empty() && is_x86 {
+        // gVisor shows no PCI devices (google/gvisor, issue 14407), and WSL 2 shows only virtual ones. The GPUs are
+        // discrete, because all of NVIDIA's devices with unified memory have Arm processors.
         nodes.max(has_nvidia_in_wsl(root).into())
     } else {
-        let cards = entries("sys/bus/pci/devices").filter(|entry| is_discrete_nvidia(&entry.path()));
-        nodes.min(cards.count())
+        nodes.min(cards.iter().filter(|card| !has_unified_memory(card)).count())
     };
 
     // Only a discrete card has the file `board_info`. An integrated GPU, such as Strix Halo, lacks it
@@ -68,13 +69,16 @@ fn has_nvidia_in_wsl(root: &Path) -> bool {
     may_open(&root.join("dev/dxg")) && (has_library() || has_driver())
 }
 
-fn is_discrete_nvidia(device: &Path) -> bool {
-    let starts_with =
-        |file, prefix| fs::read_to_string(device.join(file)).is_ok_and(|text| text.starts_with(prefix));
+fn is_nvidia_gpu(device: &Path) -> bool {
+    starts_with(&device.join("vendor"), NVIDIA) && starts_with(&device.join("class"), DISPLAY_CLASS)
+}
 
-    starts_with("vendor", NVIDIA)
-        && starts_with("class", DISPLAY_CLASS)
-        && !UNIFIED_DEVICES.iter().any(|prefix| starts_with("device", prefix))
+fn has_unified_memory(card: &Path) -> bool {
+    UNIFIED_DEVICES.iter().any(|prefix| starts_with(&card.join("device"), prefix))
+}
+
+fn starts_with(file: &Path, prefix: &str) -> bool {
+    fs::read_to_string(file).is_ok_and(|text| text.starts_with(prefix))
 }
 
 #[cfg(test)]
