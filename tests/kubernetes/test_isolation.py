@@ -53,7 +53,7 @@ class Isolation(ClusterTest):
         replace_driver()
         waiting = reader.start(volume(f"{root}/new", secret=""))
         reader.start(volume(model)).expect(model)
-        self.report(waiting.expect_refusal(root, "answer"))
+        self.report(waiting.expect_refusal(root, "check the file server"))
         node.shell(f"kill -CONT {server}")
         waiting.expect(shared)
 

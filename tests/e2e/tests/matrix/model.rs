@@ -11,9 +11,8 @@ pub(super) const SHARDS: [&str; 3] = [
     "model-00002-of-00003.safetensors",
     "model-00003-of-00003.safetensors",
 ];
-/// The first shard, and the pattern of all shards, as a split GGUF model.
+/// The first shard of a split GGUF model.
 pub(super) const FIRST_GGUF_SHARD: &str = "model-00001-of-00003.gguf";
-pub(super) const GGUF_SERIES: &str = "model-?????-of-00003.gguf";
 /// The shard that a source holds back or damages.
 pub(super) const LAST_SHARD: &str = SHARDS[2];
 /// A file that no engine reads. An entrance that chooses the files for an engine leaves it out.

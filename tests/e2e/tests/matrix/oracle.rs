@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use super::cell::{Cell, Entrance, History};
 use super::entrance::{Start, wanted_files};
-use super::model::{GGUF_SERIES, SHARD_BYTES, SHARDS, Version};
+use super::model::{FIRST_GGUF_SHARD, SHARD_BYTES, SHARDS, Version};
 use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
 use super::volume;
@@ -263,11 +263,12 @@ impl<'a> Oracle<'a> {
             _ => self.node.model_dir().display().to_string(),
         };
         let url = self.node.source.url();
+        let first_shard = format!("{}/{FIRST_GGUF_SHARD}", url.trim_end_matches('/'));
         let has_folder = cell.has_model_dir() || cell.entrance == Entrance::Volume;
         let model: &[&str] = if has_folder {
             &["--from", &url, "--model-dir", &folder]
         } else if cell.program.reads_gguf() {
-            &[&url, "--include", GGUF_SERIES]
+            &[&first_shard]
         } else {
             &[&url]
         };

@@ -10,7 +10,7 @@ use ossc_origin::{Credentials, Secret};
 
 const MOVING: &str = include_str!("../../../../../docs/guides/migrating.md");
 /// Settings that the tests below cover.
-const SETTINGS: [&str; 23] = [
+const SETTINGS: [&str; 24] = [
     "OSS_ACCESS_KEY_ID",
     "OSS_ACCESS_KEY_SECRET",
     "OSS_SESSION_TOKEN",
@@ -23,6 +23,7 @@ const SETTINGS: [&str; 23] = [
     "LD_PRELOAD",
     "ENABLE_CONNECTOR",
     "CONNECTOR_CONFIG_PATH",
+    "CONNECTOR_UDS_PATH",
     "logLevel",
     "logPath",
     "auditPath",
@@ -61,8 +62,10 @@ fn connector_environment_variables_are_honoured() {
         ("OSS_PATH", "oss://models/qwen/"),
         ("MODEL_DIR", "/models/qwen"),
         ("HTTP_SOURCE_IP", "10.0.0.1,10.0.0.2"),
+        ("CONNECTOR_UDS_PATH", "/run/connector.sock"),
     ]);
     let config = with_file("{}", Flags::default(), &env).unwrap();
+    assert!(!format!("{config:?}").contains("connector.sock"), "the Connector's socket is not ignored");
     match &config.sources[0].credentials {
         CredentialSource::Static(keys, _) => {
             let (access_key_secret, token) = (Secret::new("secret"), Some(Secret::new("token")));
