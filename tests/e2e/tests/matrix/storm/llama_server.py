@@ -47,7 +47,9 @@ def loaded_path(address):
 def ask_real_server(cleanup):
     address = f"{os.environ['HOME']}/llama-{os.getpid()}.sock"
     options = ["--host", address, "--threads", "1", "--threads-http", "1", "--ctx-size", "64"]
-    server = subprocess.Popen([os.environ["REAL_SERVER"], *sys.argv[1:], *options], stdout=sys.stderr)
+    # This process and the server are one engine, so a SIGKILL of this process ends the server too.
+    program = ["setpriv", "--pdeathsig", "KILL", os.environ["REAL_SERVER"]]
+    server = subprocess.Popen([*program, *sys.argv[1:], *options], stdout=sys.stderr)
     cleanup.callback(server.wait)
     cleanup.callback(server.terminate)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
