@@ -9,8 +9,6 @@
 
 use std::io;
 
-use tokio::io::AsyncReadExt as _;
-
 use crate::dial::Stream;
 
 /// Buffer space, in bytes, for the line that states the size of a chunk.
@@ -91,8 +89,7 @@ impl ChunkedDecoder {
 }
 
 async fn receive_more(stream: &mut Stream) -> io::Result<()> {
-    stream.received.reserve(LINE_ROOM);
-    match stream.io.read_buf(&mut stream.received).await? {
+    match stream.receive_more(LINE_ROOM).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(()),
     }
@@ -100,4 +97,36 @@ async fn receive_more(stream: &mut Stream) -> io::Result<()> {
 
 fn invalid(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
+    use crate::MaybeTlsStream;
+
+    #[tokio::test]
+    async fn the_end_of_a_body_is_received_although_it_is_below_the_low_watermark() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut server, _) = listener.accept().await.unwrap();
+
+        // An earlier wait for a large piece has left its watermark on the socket.
+        ossc_sys::socket::set_low_watermark(&socket, 128 << 10).unwrap();
+        let mut stream = Stream::new(MaybeTlsStream::Plain(socket));
+        server.write_all(b"5\r\nhello\r\n0\r\n\r\n").await.unwrap();
+
+        let receive = async {
+            let mut decoder = ChunkedDecoder::default();
+            let mut room = [0; 5];
+            assert_eq!(decoder.receive(&mut stream, &mut room).await.unwrap(), 5);
+            assert_eq!(&room, b"hello");
+            decoder.finish(&mut stream).await.unwrap();
+        };
+        tokio::time::timeout(Duration::from_secs(30), receive).await.expect("the body has stalled");
+    }
 }

@@ -184,6 +184,9 @@ impl Stream {
     }
 
     /// Receives the available bytes, and waits only if there are none. Returns 0 at the end of the stream.
+    ///
+    /// With TLS, all of `room` may be overwritten with bytes that are not authenticated. So `room` must not be memory
+    /// that others can see, such as a mapping of a model's file.
     pub async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         if !self.received.is_empty() {
             let count = self.received.len().min(room.len());
@@ -191,6 +194,17 @@ impl Stream {
             return Ok(count);
         }
         self.receive_with(|io| try_receive(io, room)).await
+    }
+
+    /// Appends at most `max` of the available bytes to [`Self::received`], and waits only if there are none. Returns 0
+    /// at the end of the stream.
+    ///
+    /// A read from [`Self::io`] would instead wait for the low watermark that the last wait for a piece has set.
+    pub(crate) async fn receive_more(&mut self, max: usize) -> io::Result<usize> {
+        let mut bytes = vec![0; max];
+        let count = self.receive_with(|io| try_receive(io, &mut bytes)).await?;
+        self.received.extend_from_slice(&bytes[..count]);
+        Ok(count)
     }
 
     /// Passes at most `max` of the available bytes to `sink`, and waits only if no bytes are available.
