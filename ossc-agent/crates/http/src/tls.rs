@@ -80,6 +80,8 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
+    // `TlsStream` takes over the keys after the handshake.
+    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
 
