@@ -44,8 +44,8 @@ use ossc_peer::BodyError;
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::ALIGNMENT;
 
-/// Bytes that are added to the checksum at once, while they are in the CPU cache.
-const CHECKSUM_BYTES: usize = 256 << 10;
+/// A large chunk is received in steps. A step waits for this many bytes, and then adds them to the checksum.
+const STEP_BYTES: usize = 256 << 10;
 
 /// Number of consecutive stalls at which a stall counts as a failed request. Earlier stalls are retried at once.
 ///
@@ -585,13 +585,15 @@ impl<'a> Transfer<'a> {
         // Number of bytes of this chunk that are already included in `crc64`.
         let mut checksummed = 0;
         loop {
-            let until = max.min(checksummed + CHECKSUM_BYTES);
+            // If more than one step has arrived already, receive it all at once. Each recv(2) makes TCP send an
+            // acknowledgement, which costs more than a checksum of bytes that have left the CPU's nearest caches.
+            let until = (checksummed + STEP_BYTES).max(body.buffered()).min(max);
             self.acquire_bandwidth(until - checksummed, sender).await;
             self.wait(body, async |body| body.fill(until).await, sender).await?;
             self.count_bytes(sender, until - checksummed);
 
-            // Add each `CHECKSUM_BYTES` of the chunk to the checksum while they are in the CPU cache. The last bytes
-            // of the chunk are added after the loop.
+            // Add the bytes of each step to the checksum while they are in the CPU cache. The last bytes of the chunk
+            // are added after the loop.
             let Some(bytes) = body.received().get(checksummed..until) else { break };
             if until == max {
                 break;
