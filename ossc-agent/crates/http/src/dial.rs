@@ -19,6 +19,7 @@ mod pool;
 mod resolver;
 mod stats;
 mod stream;
+mod tls_advice;
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,7 +28,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
-use rustls::{CertificateError, InvalidMessage};
 use tokio::net::TcpStream;
 
 use self::pool::ConnectionPool;
@@ -270,35 +270,13 @@ impl Dialer {
         let config = self.tls.clone().ok_or_else(|| io::Error::other("TLS is not set up"))?;
         let name = ServerName::try_from(to.host.clone()).map_err(io::Error::other)?;
         let handshake = TlsStream::connect(config, name, stream);
-        let stream = with_timeout(CONNECT_TIMEOUT, handshake).await.map_err(with_tls_advice)?;
+        let stream = with_timeout(CONNECT_TIMEOUT, handshake).await.map_err(tls_advice::add_to)?;
         Ok(Stream::new(MaybeTlsStream::Tls(Box::new(stream))))
     }
 }
 
 fn any_is_local(addresses: &[SocketAddr]) -> bool {
     addresses.iter().any(|address| address::is_local(address.ip()))
-}
-
-/// Adds advice to the error of a TLS handshake, if the user can correct its cause.
-fn with_tls_advice(error: io::Error) -> io::Error {
-    let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let advice = match tls_error {
-        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-            "the server does not use TLS; hint: if it is an http server, write http:// before its name in \
-             the endpoint"
-                .to_owned()
-        }
-        Some(rustls::Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::Other(_),
-        )) => {
-            format!(
-                "{error}; hint: to trust the server, pass its certificate or its CA's certificate with \
-                 --ca-file"
-            )
-        }
-        _ => return error,
-    };
-    io::Error::new(error.kind(), advice)
 }
 
 /// The same error with `context` in front.
