@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{Environment, Error, Weights};
 use ossc_base::env_vars;
+use ossc_modeldir::Owner;
 use ossc_origin::Variables as _;
 
 /// Maximum number of characters that a folder name takes from its URL. The name is kept short because the transformers
@@ -44,6 +45,9 @@ pub struct UrlCache {
     pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
     pub legacy_dirs: Vec<PathBuf>,
+    /// The user who has started this process with sudo, if it runs as root. The cache root may be in that user's home
+    /// directory, so a new root must belong to that user.
+    pub caller: Option<Owner>,
 }
 
 impl UrlCache {
@@ -164,6 +168,7 @@ impl UrlCache {
             weights: weights.clone(),
             other_folders,
             legacy_dirs: ["", "/"].into_iter().filter_map(legacy_dir).collect(),
+            caller: if geteuid().is_root() { env.sudo_caller() } else { None },
         })
     }
 }

@@ -202,7 +202,10 @@ impl Destination {
 }
 
 /// Creates the missing folders of a path on behalf of `owner`. Stops at a folder in which that user may not write.
-fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// If a folder cannot be opened, created or given to `owner`.
+pub fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(&path);
     let mut folder = open_with_flags(existing, OFlag::O_DIRECTORY)?;

@@ -50,7 +50,7 @@ pub mod update;
 pub mod version;
 
 pub use self::answer::{SavedListing, SourceAnswer};
-pub use self::destination::{Destination, release_abandoned};
+pub use self::destination::{Destination, create_for, release_abandoned};
 pub use self::end::End;
 pub use self::error::Error;
 pub use self::handle::{Load, LoadEvent};

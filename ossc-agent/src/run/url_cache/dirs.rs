@@ -68,8 +68,16 @@ impl<'a> LockedFolder<'a> {
     /// Waits for the lock. Creates the folder if it is missing.
     pub(super) fn lock(cache: &'a UrlCache) -> io::Result<Self> {
         let folder = &cache.folder;
+        let root = folder.parent().unwrap_or(folder);
+
+        // `sudo -E` keeps HOME. If root created `~/.cache/ossc` for itself, the user could not use the cache any more.
+        // An error is ignored, because the next step creates the same folders, and reports why that fails.
+        if let Some(caller) = cache.caller {
+            ossc_load::create_for(caller, root).ok();
+        }
+
         // Every user may enter the parent folders. Only the URL's own folder is private.
-        create_public_dirs(folder.parent().unwrap_or(folder), |_| ())?;
+        create_public_dirs(root, |_| ())?;
         DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(folder)?;
         // Kubernetes makes the folders of a volume accessible to its `fsGroup`, so restore the private mode. The call
         // fails if this user is not the owner, and the mode then stays.

@@ -1,7 +1,7 @@
 //! Tests of the cache of URLs: its places, `ossc-agent cache`, and `download --cache`.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -316,6 +316,32 @@ fn a_copy_with_all_files_fetches_only_the_further_ones_and_serves_an_engine() ->
     }
     let log = expect(&mut agent(&machine, &["download", "--cache", "s3://test-bucket/exported"])?, exit::OK)?;
     ensure!(log.contains("folders that engines do not read"), "{log}");
+    Ok(())
+}
+
+#[test]
+fn a_load_under_sudo_with_the_users_home_leaves_the_cache_usable() -> anyhow::Result<()> {
+    for is_download in [true, false] {
+        let (machine, url) = machine()?;
+        let home = machine.home().join("new");
+        fs::create_dir(&home)?;
+        chown(&home, Some(user::ID), Some(user::ID))?;
+
+        // As after `sudo -E`.
+        let caller = ["SUDO_UID", "SUDO_GID"].map(|name| (name, user::ID.to_string()));
+        let with_sudo = machine.run_as_root().env("HOME", &home).envs(caller);
+        if is_download {
+            with_sudo.subcommand("download").arg(&url).arg("--cache").run()?.expect_status(exit::OK)?;
+        } else {
+            load(&machine, with_sudo, &[&url])?;
+        }
+
+        for folder in [".cache", ".cache/ossc", ".cache/ossc/models"] {
+            ensure!(home.join(folder).metadata()?.uid() == user::ID, "{folder} is not the user's");
+        }
+        let folder = load(&machine, machine.run().env("HOME", &home), &[&url])?;
+        ensure!(folder.starts_with(&home) && folder.metadata()?.uid() == user::ID, "{folder:?}");
+    }
     Ok(())
 }
 
