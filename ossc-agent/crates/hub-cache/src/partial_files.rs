@@ -113,13 +113,13 @@ pub fn resume_partial_files(cache: &HubCache, model: &ModelFiles) {
                     event = "partial_file_resumed",
                     file = %name,
                     bytes = %ByteSize(bytes),
-                    "resuming a download that the hub's client started"
+                    "resuming from a partial file in the hub's cache"
                 ),
                 Err(error) => tracing::info!(
                     event = "partial_file_ignored",
                     file = %name,
                     %error,
-                    "cannot resume a download that the hub's client started; fetching the whole file"
+                    "cannot resume from a partial file in the hub's cache; fetching the whole file"
                 ),
             }
         }
