@@ -268,7 +268,8 @@ fn outsiders_leave_no_record_and_grandchildren_do() {
     let trace = Trace::parse(&std::fs::read(&output).unwrap());
     assert_goes_through(&trace.accesses("read"));
     let readers: Vec<_> = trace.all("thread").map(|thread| thread["process"].clone()).collect();
-    assert_eq!(readers, ["cat"]);
+    // The name is empty if the grandchild has exited before the tracer looks it up.
+    assert!(readers == ["cat"] || readers == [""], "{readers:?}");
     assert!(summary.contains("\na.gguf  64.0 MiB\n  touched  64.0 MiB (100.0 %)\n"), "{summary}");
 }
 
