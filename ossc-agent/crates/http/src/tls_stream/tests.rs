@@ -7,6 +7,9 @@ use std::net::TcpStream as BlockingSocket;
 use std::ops::DerefMut;
 use std::time::Duration;
 
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::cipher::{MessageEncrypter, OutboundChunks, OutboundPlainMessage};
 use rustls::crypto::ring::cipher_suite::{TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, TLS13_AES_256_GCM_SHA384};
@@ -529,4 +532,47 @@ async fn a_response_is_delivered_although_a_reset_follows_it() {
     let (received, error) = read_all(&mut client, &[100]).await;
     assert_eq!(received, b"403 Forbidden");
     assert!(error.is_some(), "a reset is no clean end");
+}
+
+/// A record that is application data in most cases. Otherwise it consists of bytes that mean something in an alert or
+/// in a handshake message.
+fn any_record() -> impl Strategy<Value = (ContentType, Vec<u8>)> {
+    let data =
+        (0..=MAX_PLAINTEXT_BYTES).prop_map(|length| (ContentType::ApplicationData, test_bytes(length)));
+    let other_type = select(vec![ContentType::Alert, ContentType::Handshake, ContentType::Heartbeat]);
+    let other_content = vec(select(vec![0, 0, 0, 1, 2, 4, 24, 90]), 0..12);
+    prop_oneof![4 => data, 1 => (other_type, other_content)]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(200))]
+
+    #[test]
+    fn any_records_give_a_prefix_of_their_data(
+        suite in select(suites()),
+        records in vec(any_record(), 0..12),
+        room_sizes in vec(1..3 * MIN_BUFFER_BYTES, 1..4),
+    ) {
+        let is_data = |(content_type, _): &&(ContentType, Vec<u8>)| *content_type == ContentType::ApplicationData;
+        let sent: Vec<u8> = records.iter().filter(is_data).flat_map(|(_, data)| data.clone()).collect();
+        let has_only_data = records.iter().all(|record| is_data(&record));
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (received, error) = runtime.block_on(async {
+            let (mut client, mut server) = RawServer::connect(suite).await;
+            spawn_blocking(move || {
+                let mut encrypted: Vec<u8> =
+                    records.iter().flat_map(|(typ, content)| server.encrypt(*typ, content)).collect();
+                encrypted.extend(server.encrypt(ContentType::Alert, &CLOSE_NOTIFY));
+                // The client may have failed and closed the connection already.
+                server.socket.write_all(&encrypted).ok();
+            });
+            read_all(&mut client, &room_sizes).await
+        });
+
+        prop_assert!(sent.starts_with(&received));
+        if has_only_data {
+            prop_assert!(received.len() == sent.len() && error.is_none(), "{error:?}");
+        }
+    }
 }
