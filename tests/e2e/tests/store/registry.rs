@@ -293,12 +293,17 @@ fn expect_renewal(storage_address: StorageAddress) -> anyhow::Result<()> {
     // Other blocks have come from the storage, so its address is known.
     let has_block = |entries: &[Entry]| entries.iter().any(|entry| entry.sent >= 1 << 20);
     ensure!(site.server.log().wait(TIMEOUT, has_block), "no block was sent");
+    // Wait until only the retries of the failing block are left. Another request could meet the ended token first, and
+    // would then bring a new address before anybody has tried the old one.
+    ensure!(outage.wait(outage.hits() + 2, TIMEOUT), "the failing block was not retried");
+    ensure!(site.server.log().wait_idle(TIMEOUT), "a request is still running");
     site.server.set_clock_offset(7200);
     outage.remove();
     let ended = running.wait()?;
     ended.expect_status(exit::OK)?;
     let refusals = |status| site.server.log().count(|entry| entry.status == status && entry.method == "GET");
-    ensure!(refusals(401) > 0 && refusals(403) > 0, "nothing has ended");
+    ensure!(refusals(401) > 0, "the token has not ended");
+    ensure!(refusals(403) > 0, "the address has not ended");
     let log = ended.log_text();
     ensure!(!log.contains("REGISTRY-TOKEN") && !log.contains("STORAGE-SIGNATURE"), "{log}");
     expect_members(&site, &anonymous(&site)).map(drop)
