@@ -16,6 +16,11 @@ import time
 is_ready = False
 
 
+def print_line(line):
+    """Writes a line with one system call. An unbuffered `print` needs several, so threads would mix their lines."""
+    os.write(sys.stdout.fileno(), f"{line}\n".encode())
+
+
 class Health(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path != "/health":
@@ -25,7 +30,7 @@ class Health(http.server.BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, *_):
-        print("asked", flush=True)
+        print_line("asked")
 
 
 def fail_on_connection():
@@ -49,7 +54,7 @@ deadline = time.thread_time() + 0.3
 while time.thread_time() < deadline:
     pass
 
-print("ready", time.monotonic_ns(), flush=True)
+print_line(f"ready {time.monotonic_ns()}")
 is_ready = True
 if "DETACHED" in os.environ:
     time.sleep(600)
