@@ -20,7 +20,14 @@ pub(super) fn install(
 ) -> anyhow::Result<()> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).context("no home directory")?;
-    let folder = cache.join("ossc/tools").join(name);
+    let tools = cache.join("ossc/tools");
+    let folder = tools.join(name);
+
+    // Tests run in parallel, and several of them need the same programs.
+    fs::create_dir_all(&tools)?;
+    let lock = fs::File::create(tools.join(format!("{name}.lock")))?;
+    lock.lock()?;
+
     let (installed, wanted) = (folder.join("installed"), [packages, inputs].concat().join(" "));
     if !fs::read_to_string(&installed).is_ok_and(|found| found == wanted) {
         let mut create = Command::new("micromamba");
@@ -30,6 +37,8 @@ pub(super) fn install(
         complete(&folder)?;
         fs::write(installed, wanted)?;
     }
+    drop(lock);
+
     unshare_mount_namespace()?;
     run(Command::new("mount").args(["-o", "bind,ro"]).arg(folder).arg(PREFIX))
 }
