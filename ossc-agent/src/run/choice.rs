@@ -90,6 +90,11 @@ pub(super) struct Facts {
     /// Whether the plan might decide to load the model into memory. If that is ruled out, a program with a hub's client
     /// needs no plan, and starts before the source is listed.
     pub(super) may_fill_memory: bool,
+    /// Nothing was ever loaded into the directory, and it has no weights. So no file must stay visible, and no copy can
+    /// stand in for the source.
+    pub(super) is_first_load: bool,
+    /// A source is a container image, whose files may be in compressed layers.
+    pub(super) may_have_layers: bool,
 }
 
 /// What the launcher learns from its plan, in addition to the [`Facts`].
@@ -108,6 +113,10 @@ pub(super) struct PlanFacts {
 /// The ways to try, in order. If none of them works, the launcher chooses again without privileges.
 pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
     let fallback = facts.way_without_library();
+    if facts.is_library_certain() {
+        return vec![Way::Library, fallback];
+    }
+
     let Some(plan) = plan else { return vec![fallback] };
     if !facts.needs_plan() {
         return vec![fallback];
@@ -116,10 +125,7 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
     // For a model on the disk, the library helps only if the program would otherwise wait for the whole download. With
     // an agent, or with the locks of a hub's client, the program starts just as early. The library must also show each
     // file under its name at once. That is impossible if earlier weights have those names, or if the names are unknown.
-    let starts_sooner = fallback == Way::DownloadFirst
-        && facts.client == HubClient::None
-        && !plan.has_earlier_weights
-        && !plan.has_only_layers;
+    let starts_sooner = facts.would_wait_for_download() && !plan.has_earlier_weights && !plan.has_only_layers;
 
     if plan.fills_memory || starts_sooner { vec![Way::Library, fallback] } else { vec![fallback] }
 }
@@ -127,9 +133,27 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
 impl Facts {
     /// Whether the launcher must list the source before it can choose.
     ///
-    /// That is the case if the library may turn out to be the best way. Otherwise the launcher does not wait for a
-    /// listing, and leaves it to the process that loads the model.
+    /// That is the case if the listing decides whether the library is the best way. Otherwise the launcher leaves the
+    /// listing to the process that loads the model, which opens its connections meanwhile.
     pub(super) fn needs_plan(&self) -> bool {
+        self.may_use_library() && !self.is_library_certain()
+    }
+
+    /// Whether the library is the best way, whatever the source lists.
+    fn is_library_certain(&self) -> bool {
+        self.may_use_library()
+            && self.would_wait_for_download()
+            && self.is_first_load
+            && !self.may_have_layers
+    }
+
+    /// Whether the program reads a folder, and would start only after the whole download without the library.
+    fn would_wait_for_download(&self) -> bool {
+        self.way_without_library() == Way::DownloadFirst && self.client == HubClient::None
+    }
+
+    /// Whether the library may turn out to be the best way.
+    fn may_use_library(&self) -> bool {
         if !self.can_preload || self.is_offline {
             return false;
         }

@@ -9,8 +9,8 @@ use std::path::Path;
 use super::choice::{Demand, Facts, Occupant, Privileges};
 use crate::agent;
 use ossc_config::{Config, HubClient, OnChange, Targets};
-use ossc_load::other_users::is_loaded_by_other_user;
-use ossc_modeldir::UsageLock;
+use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
+use ossc_modeldir::{STATE_DIR, UsageLock};
 
 /// Collects the facts from the settings and the model directory. Sends no request, and writes nothing.
 pub(super) fn collect(config: &Config, privileges: Privileges, can_preload: bool) -> Facts {
@@ -28,7 +28,15 @@ pub(super) fn collect(config: &Config, privileges: Privileges, can_preload: bool
         } else {
             true
         },
+        is_first_load: is_first_load(&config.files.model_dir),
+        may_have_layers: config.sources.iter().any(|source| source.kind.has_layers),
     }
+}
+
+/// Whether the directory has neither the records of a load, nor weights from elsewhere.
+fn is_first_load(model_dir: &Path) -> bool {
+    let has_no_records = matches!(model_dir.join(STATE_DIR).try_exists(), Ok(false));
+    has_no_records && !has_earlier_weights(model_dir)
 }
 
 /// Whether the settings ask for a feature that only an agent or the preloaded library provides.

@@ -127,7 +127,7 @@ impl Model {
         self.listing().map(SourceAnswer::Listed).or_else(|| self.answer.take())
     }
 
-    /// Makes the next plan list the source again.
+    /// Closes the connections of the listing, and makes the next plan list the source again.
     pub(super) fn forget_answer(&mut self) {
         self.answer = None;
     }

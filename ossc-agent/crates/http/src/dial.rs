@@ -30,7 +30,7 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 
-use self::pool::ConnectionPool;
+use self::pool::{ConnectionPool, IdleConnection};
 use self::resolver::Resolver;
 pub use self::stats::DialStats;
 pub use self::stream::{Sink, Stream};
@@ -68,6 +68,15 @@ pub struct Dialer {
     pub observer: Arc<RequestObserver>,
 }
 
+/// The idle connections of a dialer, which another dialer of the same process can [adopt](Dialer::adopt).
+///
+/// This value keeps the connections open after their dialer and its runtime are gone. Clones share the connections.
+#[derive(Debug, Clone, Default)]
+pub struct IdleConnections {
+    pool: ConnectionPool,
+    stats: DialStats,
+}
+
 impl Dialer {
     /// Creates a dialer. `tls` is needed only for https addresses.
     pub fn new(
@@ -91,6 +100,32 @@ impl Dialer {
         let source = self.next_source();
         if let Ok(stream) = self.connect_anew(to, source).await {
             self.keep(to, source, stream);
+        }
+    }
+
+    /// The number of idle connections to the server `to`.
+    #[must_use]
+    pub fn idle_count(&self, to: &Authority) -> usize {
+        self.pool.count(to)
+    }
+
+    /// Offers the idle connections to another dialer. This dialer can use them until they are adopted.
+    #[must_use]
+    pub fn idle_connections(&self) -> IdleConnections {
+        IdleConnections { pool: self.pool.clone(), stats: self.stats.clone() }
+    }
+
+    /// Moves the idle connections of another dialer into the pool. Both dialers must trust the same certificates.
+    pub fn adopt(&self, other: &IdleConnections) {
+        // This dialer may never have to dial, and would then not learn the round trip.
+        if let Some(rtt) = other.stats.min_rtt() {
+            self.stats.record_rtt(rtt);
+        }
+
+        for IdleConnection { to, source, mut stream, .. } in other.pool.take_recent() {
+            // From here on, the connection tells this dialer whether its address answers.
+            stream.remote = stream.remote.map(|remote| self.addresses.record_connected(remote.address()));
+            self.keep(&to, source.as_ref(), stream);
         }
     }
 
@@ -300,6 +335,34 @@ mod tests {
         let local = Authority::parse("http://127.0.0.1:9").unwrap();
         assert!(dialer.connect(&storage, Some(&local), None).await.is_ok());
         assert!(dialer.connect(&storage, None, None).await.is_ok());
+    }
+
+    #[test]
+    fn an_idle_connection_outlives_its_dialer_and_its_runtime() {
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let to = Authority::parse(&format!("http://{}", server.local_addr().unwrap())).unwrap();
+
+        let idle = runtime().block_on(async {
+            let first = Dialer::default();
+            first.connect_ahead(&to).await;
+            first.idle_connections()
+        });
+        let (mut accepted, client_address) = server.accept().unwrap();
+
+        runtime().block_on(async {
+            let second = Dialer::default();
+            second.adopt(&idle);
+            assert_eq!((second.idle_count(&to), idle.pool.count(&to)), (1, 0));
+            assert!(second.stats.min_rtt().is_some());
+
+            let mut stream = second.connect(&to, None, None).await.unwrap();
+            assert_eq!(stream.local_address(), Some(client_address));
+
+            io::Write::write_all(&mut accepted, b"x").unwrap();
+            stream.io.socket().readable().await.unwrap();
+            assert_eq!(stream.receive(&mut [0; 2]).await.unwrap(), 1);
+        });
     }
 
     #[tokio::test]

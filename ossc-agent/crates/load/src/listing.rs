@@ -121,6 +121,8 @@ pub enum Preconnect {
     None,
     /// A load follows, so its first connections are opened in advance.
     ForLoad,
+    /// A load is likely to follow in this process, with another client. That client takes over the connections.
+    ForNextClient,
 }
 
 impl Preconnect {
@@ -128,9 +130,9 @@ impl Preconnect {
     fn connections(self, spec: &LoadSpec) -> RangeInclusive<u32> {
         match (self, &spec.peers) {
             (Self::None, _) => 0..=0,
-            (Self::ForLoad, Some(_)) => CONNECTIONS_AMONG_PEERS..=CONNECTIONS_AMONG_PEERS,
+            (_, Some(_)) => CONNECTIONS_AMONG_PEERS..=CONNECTIONS_AMONG_PEERS,
             // The sizes of the objects are not known before the listing, so assume the largest size.
-            (Self::ForLoad, None) => spec.fetch.initial_connections()..=distant_connections(spec, u64::MAX),
+            (_, None) => spec.fetch.initial_connections()..=distant_connections(spec, u64::MAX),
         }
     }
 }
@@ -160,7 +162,7 @@ pub(crate) async fn ask_source(
 ) -> Result<SavedListing> {
     let connections = preconnect.connections(spec);
     // Only a distant store gets the maximum, but `connect_if_distant` ignores the number for any other store.
-    let opened = *connections.end();
+    let planned = *connections.end();
     let began = Instant::now();
     let ask = async {
         let mut listing = client.list_and_connect(connections).await?;
@@ -178,8 +180,8 @@ pub(crate) async fn ask_source(
         tokio::time::timeout(timeout, ask).await.map_err(timed_out)??;
 
     let listed = SavedListing { objects, excluded, client: client.save(), took: began.elapsed() };
-    if opened > 0 {
-        connect_if_distant(spec, client, &listed, opened);
+    if preconnect == Preconnect::ForLoad {
+        connect_if_distant(spec, client, &listed, planned);
     }
     Ok(listed)
 }
@@ -204,20 +206,20 @@ pub(crate) async fn resume(
         matches!(spec.wait_mode, WaitMode::Launcher(_)) && has_earlier_weights(spec.folder());
     if preconnect == Preconnect::ForLoad && !may_be_complete {
         let connections = preconnect.connections(spec);
-        // A slow listing indicates a distant store.
-        let opened =
-            if listed.took > ossc_origin::DISTANT_FROM { connections.end() } else { connections.start() };
-        client.connect_ahead(*opened);
-        connect_if_distant(spec, client, &listed, *opened);
+        // Open only the initial connections, even to a distant store. They fetch the headers and the first blocks,
+        // which the program reads first. If all connections became ready together, those blocks would share the link
+        // with all the others.
+        client.connect_ahead(*connections.start());
+        connect_if_distant(spec, client, &listed, *connections.end());
     }
     Ok(listed)
 }
 
-/// Opens more connections if the store is distant and the `opened` connections are too few for the listed objects.
+/// Opens more connections if the store is distant and the `planned` connections are too few for the listed objects.
 ///
-/// The first connections were opened before the sizes were known, on the assumption that the objects are large. A model
-/// with small objects needs more connections. They are established while the files are being created.
-fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, opened: u32) {
+/// Their number was planned before the sizes were known, on the assumption that the objects are large. A model with
+/// small objects needs more connections. They are established while the files are being created.
+fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, planned: u32) {
     if spec.peers.is_some() || listed.took <= ossc_origin::DISTANT_FROM {
         return;
     }
@@ -227,9 +229,9 @@ fn connect_if_distant(spec: &LoadSpec, client: &Client, listed: &SavedListing, o
     let average_size = bytes / count.max(1) as u64;
     let one_per_object = u32::try_from(count).unwrap_or(u32::MAX);
     let wanted = distant_connections(spec, average_size).min(one_per_object);
-    if wanted > opened {
+    if wanted > planned {
         // This opens the additional connections.
-        client.on_late_listing(wanted - opened);
+        client.on_late_listing(wanted - planned);
     }
 }
 

@@ -24,6 +24,7 @@ use crate::base_model;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
+use crate::other_users::has_earlier_weights;
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
@@ -370,6 +371,10 @@ impl<'a> Planner<'a> {
     fn preconnect(&self) -> Preconnect {
         match self.purpose {
             Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
+            // The agent runs in the launcher's process. If the folder has weights, it usually fetches nothing.
+            Purpose::Launch { has_agent: true } if !has_earlier_weights(self.spec.folder()) => {
+                Preconnect::ForNextClient
+            }
             _ => Preconnect::None,
         }
     }

@@ -103,11 +103,14 @@ impl Client {
         }
     }
 
-    /// Starts to open `connections` connections to each source in the background, so that later requests need not wait
-    /// for handshakes.
+    /// Starts to open connections in the background, until each source has `connections` idle ones. Later requests then
+    /// need not wait for handshakes.
     pub fn connect_ahead(&self, connections: u32) {
         for located in self.sources.iter() {
-            connect_ahead(located, connections);
+            let Some(session) = located.session() else { continue };
+            let idle = session.dialer.idle_count(session.endpoint.authority());
+            let idle = u32::try_from(idle).unwrap_or(u32::MAX);
+            connect_ahead(located, connections.saturating_sub(idle));
         }
     }
 

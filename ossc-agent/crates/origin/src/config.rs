@@ -68,6 +68,8 @@ pub struct Kind {
     pub endpoint_variables: &'static [&'static str],
     /// Whether two sources of this kind may share credentials even if their endpoints differ.
     pub has_global_keys: bool,
+    /// Whether the files of such a source may be in layers, which must be unpacked before their names are known.
+    pub has_layers: bool,
     /// If this kind is a hub, describes the cache directory of the hub's own clients.
     pub hub: Option<ClientCache>,
     /// Fills in the endpoint and the region if they are missing, and chooses the credentials.

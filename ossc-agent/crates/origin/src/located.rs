@@ -61,7 +61,7 @@ impl LocatedSource {
             }
         };
 
-        let Session { endpoint, credentials, .. } = source.session();
+        let Session { endpoint, credentials, dialer, .. } = source.session();
         SavedSource {
             is_located: self.is_located.initialized(),
             region: endpoint.region().map(str::to_owned),
@@ -70,6 +70,7 @@ impl LocatedSource {
             is_anonymous: credentials.is_suspended(),
             uses_fallback_token: credentials.uses_fallback(),
             version: source.save_version(),
+            connections: dialer.idle_connections(),
         }
     }
 
@@ -80,7 +81,7 @@ impl LocatedSource {
             Source::Directory(directory) => return directory.restore_version(saved.version),
         };
 
-        let Session { endpoint, credentials, .. } = source.session();
+        let Session { endpoint, credentials, dialer, .. } = source.session();
         if saved.uses_path_style {
             endpoint.switch_to_path_style();
         }
@@ -97,6 +98,7 @@ impl LocatedSource {
         credentials.set_suspended(saved.is_anonymous);
         credentials.set_uses_fallback(saved.uses_fallback_token);
         source.restore_version(saved.version);
+        dialer.adopt(&saved.connections);
     }
 
     /// Discovers the source's region and addressing style, unless an earlier call has done so. After a failure, the

@@ -4,12 +4,16 @@
 //! the model's files, and another process downloads them. Besides the names, a listing finds the bucket's region, and
 //! resolves a branch or a tag to one fixed version. With this saved state, the second client fetches the same version
 //! without listing again. The state contains no credentials.
+//!
+//! A second client in the same process also takes over the idle connections of the first.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsString;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+
+use ossc_http::dial::IdleConnections;
 
 /// The state of all sources of a client, by `SourceId`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -41,6 +45,9 @@ pub(crate) struct SavedSource {
     #[serde(default)]
     pub(crate) uses_fallback_token: bool,
     pub(crate) version: SavedVersion,
+    /// Another process gets no connections, because it cannot continue their TLS sessions.
+    #[serde(skip)]
+    pub(crate) connections: IdleConnections,
 }
 
 /// The information that a client needs in order to request the same version that was listed.

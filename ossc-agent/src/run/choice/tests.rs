@@ -25,6 +25,8 @@ const ENGINE: Facts = Facts {
     is_offline: false,
     can_preload: true,
     may_fill_memory: true,
+    is_first_load: false,
+    may_have_layers: false,
 };
 const DISK: PlanFacts = PlanFacts { fills_memory: false, has_earlier_weights: false, has_only_layers: false };
 const MEMORY: PlanFacts = PlanFacts { fills_memory: true, ..DISK };
@@ -88,6 +90,8 @@ impl Start {
             demand: if self.place == "memory" { Demand::Agent } else { Demand::Nothing },
             client: if self.names_hub_model() { HubClient::Locking } else { HubClient::None },
             can_preload: self.can_preload,
+            is_first_load: true,
+            may_have_layers: self.source == "compressed layers",
             ..ENGINE
         };
 
@@ -185,4 +189,24 @@ fn a_cached_model_for_the_disk_starts_without_a_listing() {
     assert!(vllm.needs_plan());
     assert!(!Facts { may_fill_memory: false, ..vllm }.needs_plan());
     assert!(!Facts { is_offline: true, ..vllm }.needs_plan());
+}
+
+#[test]
+fn a_first_load_into_a_folder_leaves_the_listing_to_the_helper() {
+    let first = Facts { is_first_load: true, ..ENGINE };
+    assert!(!first.needs_plan());
+    assert_eq!(choose(&first, None), [Library, DownloadFirst]);
+
+    // For these starts, the listing decides whether the library comes first.
+    for facts in [
+        Facts { may_have_layers: true, ..first },
+        Facts { privileges: Privileges::Own, ..first },
+        Facts { client: HubClient::Online, ..first },
+    ] {
+        assert!(facts.needs_plan(), "{facts:?}");
+    }
+
+    for facts in [Facts { can_preload: false, ..first }, Facts { is_offline: true, ..first }] {
+        assert!(!choose(&facts, None).contains(&Library), "{facts:?}");
+    }
 }

@@ -34,11 +34,14 @@ use ossc_sys::privileges::Capability;
 ///
 /// `is_source_error` tells whether an exit status of the agent blames the model's source. In that case, `run` tries no
 /// other way to load the model, because every way would fail.
-pub(in crate::run) fn start(model: &Model, is_source_error: fn(u8) -> bool) -> Result<Attempt, Error> {
+pub(in crate::run) fn start(model: &mut Model, is_source_error: fn(u8) -> bool) -> Result<Attempt, Error> {
     let config = model.settings.for_agent()?;
 
     match start_agent(&config, model.listing()) {
         Ok(sudo) => {
+            // The answer keeps the listing's connection open, and this process lives as long as the program.
+            model.forget_answer();
+
             // Run the program. If the model is in memory, also report an out-of-memory kill during that time.
             let status = oom_watcher::around_agent(&config, || supervisor::run(sudo, &config))?;
             Ok(Attempt::Finished(Outcome::CommandExited(status)))

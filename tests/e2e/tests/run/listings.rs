@@ -1,4 +1,5 @@
-//! Tests that a start of `run` lists its source once, whichever process loads the model.
+//! Tests that a start of `run` lists its source once, whichever process loads the model, and that a first load does
+//! not have to connect again.
 
 use std::fs;
 
@@ -69,6 +70,37 @@ fn the_source_of_a_folder_is_listed_once() -> anyhow::Result<()> {
 
         let start = run(&machine)?.command(["vllm", "serve", &folder]);
         start_twice(&machine, &start, way).with_context(|| format!("caller {index}"))?;
+    }
+    Ok(())
+}
+
+/// A load that had to connect anew would wait for its handshakes after the listing.
+#[test]
+fn a_first_load_uses_the_connection_of_the_listing() -> anyhow::Result<()> {
+    let callers: [Caller; 2] =
+        [(|machine| Ok(machine.run()), "preload"), (|machine| Ok(machine.run_as_root()), "gate")];
+
+    for (run, way) in callers {
+        let machine = Machine::with_bucket()?;
+        machine.install("vllm", READS_FOLDER)?;
+        // With this many files, the load needs every idle connection.
+        for index in 0..200 {
+            machine.put_object(&format!("{index}.txt"), Object::synthetic(index, 64 << 10));
+        }
+
+        let folder = machine.site.model_dir().display().to_string();
+        let running = run(&machine)?.command(["vllm", "serve", &folder]).spawn()?;
+        expect_way(&running, way)?;
+        running.wait()?.expect_status(exit::OK)?;
+        machine.wait_until_idle()?;
+
+        let requests = machine.site.origin().server().log().entries();
+        let listing =
+            requests.iter().find(|request| request.operation == Operation::List).context("no listing")?;
+        let is_reused = requests
+            .iter()
+            .any(|request| request.connection == listing.connection && request.id > listing.id);
+        ensure!(is_reused, "{way}: no request followed the listing on its connection");
     }
     Ok(())
 }

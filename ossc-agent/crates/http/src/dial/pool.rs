@@ -39,18 +39,19 @@ const SCARCE_IDLE_TIME: Duration = Duration::from_millis(200);
 /// Idle connections, with the newest last.
 ///
 /// The pool needs no size limit, because it only receives connections that are already open, and soon closes them.
-#[derive(Default)]
+/// Clones share the connections.
+#[derive(Clone, Default)]
 pub(crate) struct ConnectionPool {
     idle: Arc<Mutex<Vec<IdleConnection>>>,
-    added: Notify,
+    added: Arc<Notify>,
 }
 
-struct IdleConnection {
+pub(super) struct IdleConnection {
     /// The server's host and port.
-    to: Authority,
+    pub(super) to: Authority,
     /// The local network interface, if the connection is bound to one.
-    source: Option<Nic>,
-    stream: Stream,
+    pub(super) source: Option<Nic>,
+    pub(super) stream: Stream,
     since: Instant,
 }
 
@@ -105,6 +106,18 @@ impl ConnectionPool {
     /// Drops connections that the server has closed, and connections to an address that has stopped responding.
     pub(crate) fn take(&self, to: &Authority, source: Option<&Nic>) -> Option<Stream> {
         self.take_if(|idle| idle.to == *to && idle.source.as_ref() == source)
+    }
+
+    /// The number of idle connections to the server `to`.
+    pub(super) fn count(&self, to: &Authority) -> usize {
+        lock(&self.idle).iter().filter(|idle| idle.to == *to).count()
+    }
+
+    /// Empties the pool. Returns the connections that are recent enough to wait in another pool, with the newest last.
+    pub(super) fn take_recent(&self) -> Vec<IdleConnection> {
+        let mut connections = std::mem::take(&mut *lock(&self.idle));
+        connections.retain(|idle| idle.since.elapsed() < SURPLUS_IDLE_TIME);
+        connections
     }
 
     /// Like [`Self::take`], but waits for a connection, and accepts only addresses for which `is_allowed` returns true.

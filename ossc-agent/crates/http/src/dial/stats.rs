@@ -87,6 +87,12 @@ impl DialStats {
         (micros < u32::MAX).then(|| Duration::from_micros(micros.into()))
     }
 
+    /// Records that a dial took `time`.
+    pub(super) fn record_rtt(&self, time: Duration) {
+        let micros = u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
+        self.0.min_micros.fetch_min(micros, Ordering::Relaxed);
+    }
+
     /// Awaits a dial and records how long it takes.
     ///
     /// A dial that ends within `OVERDUE` updates the minimum round trip. A slower dial counts as overdue until it
@@ -96,8 +102,7 @@ impl DialStats {
         let began = Instant::now();
 
         if let Ok(result) = tokio::time::timeout(OVERDUE, &mut dial).await {
-            let micros = u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX);
-            self.0.min_micros.fetch_min(micros, Ordering::Relaxed);
+            self.record_rtt(began.elapsed());
             return result;
         }
 

@@ -52,6 +52,7 @@ pub static AZURE: Kind = Kind {
     // Sources in different accounts may share credentials, because one identity can have roles in many accounts. This
     // does not leak an account's own key, because the module `settings` never uses such a key for another account.
     has_global_keys: true,
+    has_layers: false,
     hub: None,
     configure: settings::configure,
     advice,

@@ -33,6 +33,7 @@ pub static DIRECTORY: Kind = Kind {
     key_variables: &[],
     endpoint_variables: &[],
     has_global_keys: true,
+    has_layers: false,
     hub: None,
     configure,
     advice: |_, _, _| None,

@@ -47,6 +47,7 @@ pub static HUGGING_FACE: Kind = Kind {
     key_variables: &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"],
     endpoint_variables: &["HF_ENDPOINT"],
     has_global_keys: false,
+    has_layers: false,
     hub: Some(ClientCache {
         hub: crate::Hub::HuggingFace,
         default_revision: "main",

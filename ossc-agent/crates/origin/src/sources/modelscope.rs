@@ -48,6 +48,7 @@ pub static MODELSCOPE: Kind = Kind {
     key_variables: &["MODELSCOPE_API_TOKEN"],
     endpoint_variables: &["MODELSCOPE_ENDPOINT"],
     has_global_keys: false,
+    has_layers: false,
     hub: Some(ClientCache {
         hub: crate::Hub::ModelScope,
         default_revision: "master",

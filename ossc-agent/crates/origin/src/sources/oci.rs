@@ -69,6 +69,7 @@ pub(crate) static OCI: Kind = Kind {
     key_variables: KEY_VARIABLES,
     endpoint_variables: &[],
     has_global_keys: true,
+    has_layers: true,
     hub: None,
     configure,
     advice: |error, _, _| {

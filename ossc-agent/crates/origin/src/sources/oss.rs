@@ -51,6 +51,7 @@ pub static OSS: Kind = Kind {
     ],
     endpoint_variables: &["OSS_ENDPOINT", "OSS_REGION"],
     has_global_keys: true,
+    has_layers: false,
     hub: None,
     configure,
     advice: |error, config, is_listing| {

@@ -59,6 +59,7 @@ pub static S3: Kind = Kind {
     key_variables: &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", google::KEY_TEXT],
     endpoint_variables: &["AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_REGION", "AWS_DEFAULT_REGION"],
     has_global_keys: false,
+    has_layers: false,
     hub: None,
     configure: settings::configure,
     // Builds the hint for a failed request from the permission that is needed, and from the way to supply keys.

@@ -176,10 +176,7 @@ impl HappyEyeballs {
             // From the outside in, the layers of the result are: the timeout, whether any attempt was running, whether
             // its task finished normally, and the result of connect(2).
             match timeout_at(wait_until, attempts.join_next()).await {
-                Ok(Some(Ok((address, Ok(stream))))) => {
-                    self.outcomes.record(address, Outcome::Connected);
-                    return Ok((stream, Remote { address, outcomes: Arc::clone(&self.outcomes) }));
-                }
+                Ok(Some(Ok((address, Ok(stream))))) => return Ok((stream, self.record_connected(address))),
                 Ok(Some(Ok((address, Err(error))))) => {
                     self.outcomes.record(address, Outcome::Unreachable);
                     failures.push((address, error));
@@ -201,6 +198,13 @@ impl HappyEyeballs {
         }
 
         Err(failure(&order, failures, limit))
+    }
+
+    /// Records that `address` has accepted a connection, and returns the [`Remote`] for that connection.
+    #[must_use]
+    pub fn record_connected(&self, address: SocketAddr) -> Remote {
+        self.outcomes.record(address, Outcome::Connected);
+        Remote { address, outcomes: Arc::clone(&self.outcomes) }
     }
 
     /// Forgets that an address left a request unanswered, because the request was cancelled through no fault of the
