@@ -216,7 +216,9 @@ pub(super) fn report(
                     signal: Some(Signal::SIGKILL),
                 };
                 if matches!(kind, Kind::Cold | Kind::Update) {
-                    if *kind == Kind::Cold {
+                    // Both starts need the first version. A cold start leaves it there for the update.
+                    let has_cold_starts = kinds.is_empty() || kinds.contains(&Kind::Cold);
+                    if *kind == Kind::Cold || !has_cold_starts {
                         measure(&loaded, &engine, bin)?;
                     }
                     drop_page_cache(&later_home.path().join("model"), &engine)?;
