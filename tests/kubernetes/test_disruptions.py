@@ -34,6 +34,20 @@ class Engine:
     may_fail: bool
 
 
+def is_stuck_in_kubelet(pod: api.Object) -> bool:
+    """Whether the kubelet has deleted its own record of the pod's volume, without which it never calls the driver.
+
+    This is kubernetes/kubernetes#126607. "A pod that stays Terminating" in docs/reference/kubernetes.md has the remedy.
+    """
+    node = pod["spec"].get("nodeName")
+    if not node:
+        return False
+
+    record = f"{pod['metadata']['uid']}/volumes/kubernetes.io~csi/model/vol_data.json"
+    log = (LOGS / f"{node}-kubelet.log").read_text(errors="replace")
+    return f"{record}: no such file or directory" in log
+
+
 class Disruptions(ClusterTest):
     def check(self, engine: Engine) -> bool:
         """Compares what a reader has read so far. Returns whether it has ended."""
@@ -105,7 +119,19 @@ class Disruptions(ClusterTest):
 
     def remove_readers(self) -> None:
         self.delete_readers()
-        wait_for("the readers to be deleted", lambda: not api.items("pods", labelSelector="app=reader"))
+        released: set[str] = set()
+
+        def are_deleted() -> bool:
+            pods = api.items("pods", labelSelector="app=reader")
+            for pod in pods:
+                name = pod["metadata"]["name"]
+                if name not in released and is_stuck_in_kubelet(pod):
+                    self.report(f"restarted the kubelet for {name}")
+                    Machine(pod["spec"]["nodeName"]).restart("kubelet")
+                    released.add(name)
+            return not pods
+
+        wait_for("the readers to be deleted", are_deleted)
 
     def disrupt(self, event: str, node: str) -> None:
         actions = {"upgrade": self.installed.upgrade_image, "tag": self.mistype_tag, "key": self.change_key}
