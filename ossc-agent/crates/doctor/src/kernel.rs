@@ -169,7 +169,11 @@ fn check_kernel_lock(dir: &Path) -> Check {
         return Check::warn("kernel lock", "not tried, because there is no gate", advice);
     };
 
-    let lock = KernelLock::new(dir, group.as_fd(), HeldCalls::Accesses);
+    // Try the programs that an agent needs at least. Those for single accesses use tracepoints that older kernels lack.
+    let holds_accesses = matches!(ossc_gate::probe_kernel(dir), Ok(Mode::PreContent { .. }));
+    let held = if holds_accesses { HeldCalls::Accesses } else { HeldCalls::Opens };
+
+    let lock = KernelLock::new(dir, group.as_fd(), held);
     match lock.and_then(|lock| lock.remove()) {
         Ok(()) => {
             Check::ok("kernel lock", "readers get errors if agent and keeper are killed at the same moment")

@@ -55,6 +55,15 @@ fn the_json_of_the_doctor_names_each_probe_that_lacks_btf_or_tracefs() -> anyhow
 }
 
 #[test]
+#[ignore = "needs a kernel that accepts the lock"]
+fn the_doctor_finds_the_lock_that_an_agent_gets() -> anyhow::Result<()> {
+    let report = DoctorReport::run(&site()?, &[])?;
+    let check = report.check("kernel lock")?;
+    ensure!(check["verdict"] == "ok", "{check}");
+    Ok(())
+}
+
+#[test]
 #[ignore = "lockdown lasts until the next reboot (kernel_lockdown(7))"]
 fn a_load_works_under_lockdown() -> anyhow::Result<()> {
     ensure!(
