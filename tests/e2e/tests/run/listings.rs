@@ -1,5 +1,6 @@
-//! Tests that a start of `run` lists its source once, whichever process loads the model, and that a first load does
-//! not have to connect again.
+//! Tests that a start of `run` lists its source once, whichever process loads the model.
+//!
+//! A first load also continues on the connection of that listing.
 
 use std::fs;
 
