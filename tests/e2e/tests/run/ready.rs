@@ -198,7 +198,6 @@ while os.getppid() == parent:
     let used = cpu_time()? - before;
 
     running.terminate()?;
-    // The pauses limit the average. A period this short can contain one whole sample of all 500 threads.
-    ensure!(used < MEASURED / 10, "the timer has used {used:?} in {MEASURED:?}");
+    ensure!(used < MEASURED / 20, "the timer has used {used:?} in {MEASURED:?}");
     machine.wait_until_idle()
 }
