@@ -177,15 +177,19 @@ impl Timer {
     }
 
     fn poll_ports(&mut self) {
-        let new_sockets = self.port_pace.run(|| self.ports.new_sockets(self.program));
-        if new_sockets.is_empty() {
-            return;
-        }
+        let new_ports = self.port_pace.run(|| {
+            let new_sockets = self.ports.new_sockets(self.program);
+            if new_sockets.is_empty() {
+                return Vec::new();
+            }
 
-        // The listening process may be newer than the last sample.
-        let members = sample::members_of(self.tree.poll());
+            // The listening process may be newer than the last sample.
+            let members = sample::members_of(self.tree.poll());
+            ports::owned_by(&members, new_sockets)
+        });
+
         let now = self.activity.now;
-        for (pid, port) in ports::owned_by(&members, new_sockets) {
+        for (pid, port) in new_ports {
             self.readiness.record_listen(pid, port, now);
             self.activity.idle = now..now;
         }

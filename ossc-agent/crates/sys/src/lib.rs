@@ -19,6 +19,7 @@ pub mod interfaces;
 pub mod io_priority;
 pub mod kernel_lock;
 pub mod lease;
+pub mod listeners;
 pub mod log_file;
 pub mod mapped_file;
 mod mapping;

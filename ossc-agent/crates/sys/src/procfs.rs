@@ -16,7 +16,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-pub use activity::{OpenFile, activity, open_files, tcp_listeners};
+pub(crate) use activity::tcp_listeners;
+pub use activity::{OpenFile, activity, open_files};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
 pub use maps::{FileMapping, file_mappings, mapped_paths, path_mapped_at, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};

@@ -8,6 +8,7 @@
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 
+use ossc_sys::listeners::tcp_listeners;
 use ossc_sys::procfs;
 
 /// The ports of listening sockets. The key is the target of the socket's links in /proc/PID/fd, such as `socket:[123]`.
@@ -22,7 +23,7 @@ pub(super) struct Ports {
 impl Ports {
     /// Returns the sockets that began to listen since the last call, in the network namespace of the process `program`.
     pub(super) fn new_sockets(&mut self, program: u32) -> Sockets {
-        let listeners = procfs::tcp_listeners(program);
+        let listeners = tcp_listeners(program).into_iter();
         let mut sockets: Sockets = listeners.map(|(socket, address)| (socket, address.port())).collect();
 
         let previous = std::mem::replace(&mut self.known, sockets.keys().cloned().collect());

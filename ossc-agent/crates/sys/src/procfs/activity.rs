@@ -42,11 +42,10 @@ pub fn open_files(pid: u32) -> Vec<OpenFile> {
     links.filter_map(|link| Some(OpenFile { target: fs::read_link(&link).ok()?, link })).collect()
 }
 
-/// Lists the listening TCP sockets in the network namespace of a process.
+/// Lists the name and the address of each listening TCP socket in the network namespace of a process.
 ///
-/// Each item has the socket's name, such as `socket:[4711]`, and its address. The name equals the `target` of an
-/// `OpenFile` that refers to the socket.
-pub fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, SocketAddr)> {
+/// This is the slow way, for the cases in which [`crate::listeners`] has no other.
+pub(crate) fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, SocketAddr)> {
     let tables =
         ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
     // Stop at the first line that is not a listener, because the tables show listeners before connections
@@ -82,25 +81,5 @@ fn parse_address(text: &str) -> Option<IpAddr> {
         // Four bytes are an IPv4 address, and sixteen bytes are an IPv6 address.
         Ok(version_4) => Some(version_4.into()),
         Err(bytes) => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::{TcpListener, TcpStream};
-
-    use super::*;
-
-    #[test]
-    fn a_listener_has_its_address_and_a_connection_is_none() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let connection = TcpStream::connect(address).unwrap();
-        let address_of = |path: PathBuf| {
-            let link = path.read_link().unwrap();
-            tcp_listeners(std::process::id()).find(|(known, _)| *known == link).map(|(_, address)| address)
-        };
-        assert_eq!(address_of(crate::procfs::fd_path(&listener)), Some(address));
-        assert_eq!(address_of(crate::procfs::fd_path(&connection)), None);
     }
 }

@@ -14,6 +14,7 @@ use nix::sched::{CloneFlags, setns};
 
 use super::engine::{Engine, WhileStarting};
 use ossc_base::lock;
+use ossc_sys::listeners::tcp_listeners;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs;
 
@@ -154,7 +155,7 @@ fn is_ready(while_starting: WhileStarting, response: &str) -> Option<bool> {
 /// addresses, that is the loopback address.
 fn listening_address(pid: u32, port: u16) -> Option<SocketAddr> {
     let open_files = procfs::open_files(pid);
-    let (_, mut address) = procfs::tcp_listeners(pid).find(|(socket, address)| {
+    let (_, mut address) = tcp_listeners(pid).into_iter().find(|(socket, address)| {
         address.port() == port && open_files.iter().any(|file| file.target == *socket)
     })?;
 
