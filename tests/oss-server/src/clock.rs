@@ -53,7 +53,7 @@ pub(crate) fn credential_date(seconds: i64) -> String {
 /// Parses a time of signature V4 (basic ISO 8601 format): `20260102T030405Z`.
 pub(crate) fn parse_signing_date(text: &str) -> Option<i64> {
     let date = DateTime::strptime("%Y%m%dT%H%M%SZ", text).ok()?;
-    Some(date.to_zoned(TimeZone::UTC).ok()?.timestamp().as_second())
+    Some(date.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp().as_second())
 }
 
 fn strftime(seconds: i64, format: &str) -> String {

@@ -3,9 +3,9 @@
 //! Sources: google.aip.dev/auth 4112 to 4117, and learn.microsoft.com "OAuth 2.0 client credentials flow" and "How to use managed
 //! identities". The OIDC token of the configuration stands for each secret: of a client, of a login, and of another provider.
 
+use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-use ring::signature::{RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey};
 use serde_json::{Value, json};
 
 use crate::auth::Keys;

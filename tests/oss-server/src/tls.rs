@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::ServerConfig;
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::PrivateKeyDer;
 
 use crate::config::Config;
@@ -50,7 +50,7 @@ pub(crate) fn identity(config: &Config) -> Result<Identity> {
     let certificate = certificate.context("cannot sign the server's certificate")?;
     let ca_pem = if *tls_self_signed { certificate.pem() } else { ca_pem };
     let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(anyhow::Error::msg)?;
-    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .context("TLS has no usable protocol version")?
         .with_no_client_auth()

@@ -67,7 +67,7 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
         return Err(TlsError::NoRoots);
     }
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
     // `build` fails only without roots or with an invalid revocation list, and no such list is passed.
     let verifier = Verifier { chains: chains.map_err(|_| TlsError::NoRoots)?, trusted };

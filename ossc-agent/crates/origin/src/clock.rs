@@ -63,7 +63,7 @@ impl ServerClock {
 
 /// Parses an RFC 3339 time.
 pub(crate) fn parse_time(text: &str) -> Option<SystemTime> {
-    text.parse::<Timestamp>().ok().map(SystemTime::from)
+    text.parse::<Timestamp>().ok()?.try_into().ok()
 }
 
 /// Formats a time as RFC 3339, in whole seconds.

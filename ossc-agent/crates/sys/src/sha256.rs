@@ -9,7 +9,7 @@
 #[cfg(target_arch = "x86_64")]
 mod avx512;
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 
 /// A running SHA-256.
 #[derive(Clone)]
@@ -78,7 +78,7 @@ mod tests {
     fn each_length_and_split_has_the_digest_of_ring() {
         let bytes: Vec<_> = (0..300_u32).flat_map(|at| at.wrapping_mul(0x9E37_79B9).to_le_bytes()).collect();
         for length in 0..=bytes.len() {
-            let expected = ring::digest::digest(&SHA256, &bytes[..length]);
+            let expected = aws_lc_rs::digest::digest(&SHA256, &bytes[..length]);
             for piece in [1, 63, 64, 65, 577, usize::MAX] {
                 for mut hash in backends() {
                     bytes[..length].chunks(piece).for_each(|piece| hash.update(piece));

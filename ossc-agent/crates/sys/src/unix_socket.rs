@@ -54,9 +54,7 @@ pub fn connect_in(dir: BorrowedFd<'_>, name: &str, kind: SockType) -> io::Result
 
 /// Accepts the next connection.
 pub fn accept(listener: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let fd = accept4(listener.as_raw_fd(), SockFlag::SOCK_CLOEXEC)?;
-    // SAFETY: the call succeeded, so `fd` is a new descriptor that nothing else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+    Ok(accept4(listener, SockFlag::SOCK_CLOEXEC)?)
 }
 
 /// The user id that the process at the other end had when it connected, or when it began to listen (`SO_PEERCRED`).

@@ -329,8 +329,8 @@ fn an_agent_keeps_its_own_keeper_beside_a_service_of_another_version() -> anyhow
     listen(&listener, Backlog::new(8)?)?;
     let answer = [0x6f73_7363_6b65_6570_u64 + 3, 7, 1, 0].map(u64::to_ne_bytes).concat();
     let service = std::thread::spawn(move || -> anyhow::Result<()> {
-        let agent = accept(listener.as_raw_fd())?;
-        send(agent, &answer, MsgFlags::empty())?;
+        let agent = accept(&listener)?;
+        send(agent.as_raw_fd(), &answer, MsgFlags::empty())?;
         Ok(())
     });
     let agent = node.agent("120")?;

@@ -11,10 +11,10 @@
 //!
 //! The tag authenticates the header, the data, and the record's position in the stream, its *sequence number*.
 
-use bytes::{BufMut as _, BytesMut};
-use ring::aead::{
+use aws_lc_rs::aead::{
     AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
 };
+use bytes::{BufMut as _, BytesMut};
 use rustls::crypto::cipher::{self, Iv, make_tls12_aad};
 use rustls::{ConnectionTrafficSecrets, ContentType, Error, InvalidMessage, PeerMisbehaved, ProtocolVersion};
 

@@ -149,7 +149,7 @@ impl<'a> TokenClient<'a> {
         let text = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         let sign = || {
             let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;
-            let key = rustls::crypto::ring::sign::any_supported_type(&key).ok()?;
+            let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).ok()?;
             key.choose_scheme(&[SignatureScheme::RSA_PKCS1_SHA256])?.sign(text.as_bytes()).ok()
         };
         let signature = sign().ok_or_else(|| {

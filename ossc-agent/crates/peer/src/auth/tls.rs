@@ -195,7 +195,7 @@ fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs
     }
     let roots = Arc::new(roots);
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
         .build()
         .map_err(Error::certificate(&files.authority))?;
