@@ -26,7 +26,7 @@ use ossc_sys::privileges;
 ///
 /// The help also shows the flags for peers (other nodes that load the same model) and for access to the store.
 const FLAGS_SHOWN_IN_HELP: [&str; 14] = [
-    "fsync",
+    "no_fsync",
     "keep_edited",
     "force_update",
     "vcpus",

@@ -48,8 +48,8 @@ const GROUPS: [Group; 8] = [
     Group { heading: "Credentials", shown: "credentials credentials_file profile", hidden: "ecs_role" },
     Group {
         heading: "Files",
-        shown: "exit_when_complete fsync keep_edited force_update in_memory",
-        hidden: "copy_dir disk_copy state_dir no_warm expire_time_sec memory_budget block_size",
+        shown: "exit_when_complete no_fsync keep_edited force_update in_memory",
+        hidden: "copy_dir disk_copy state_dir fsync no_warm expire_time_sec memory_budget block_size",
     },
     Group { heading: "Observed processes", shown: "pids cgroups", hidden: "no_observe" },
     Group {

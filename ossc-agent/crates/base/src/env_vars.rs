@@ -82,7 +82,7 @@ pub const OSSC_DISK_COPY: &str = "OSSC_DISK_COPY";
 /// Whether complete files are read into the page cache ahead of their readers. `false` is the same as `--no-warm`.
 pub const OSSC_WARM: &str = "OSSC_WARM";
 
-/// Flushes all complete files to the disk before ossc exits. Same as `--fsync`.
+/// Whether a model counts as complete only when it is on the disk. `false` is the same as `--no-fsync`.
 pub const OSSC_FSYNC: &str = "OSSC_FSYNC";
 
 /// The path of a lock file that two containers of a pod share. A sidecar container uses the lock to hand its download

@@ -264,9 +264,15 @@ pub struct Flags {
     #[serde(skip)]
     pub exit_when_complete: bool,
 
-    /// Before the agent exits, flush all complete files to the disk
-    #[arg(long)]
+    /// Report a model as complete only when it is on the disk [default]
+    #[arg(long, overrides_with = "no_fsync")]
+    #[serde(skip)]
     pub fsync: bool,
+
+    /// Do not wait for the disk; a power cut may then leave zeros in the files [env: OSSC_FSYNC=false]
+    #[arg(long)]
+    #[serde(rename = "fsync", deserialize_with = "lenient::is_off")]
+    pub no_fsync: bool,
 
     /// Minimum level to log [default: info]
     #[arg(long, value_name = "LEVEL")]

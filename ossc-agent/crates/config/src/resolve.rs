@@ -363,7 +363,7 @@ fn load_spec(
         on_disk: flags.on_disk,
         copy_dir: settings.copy_dir.clone(),
         copy_rule: copy_rule(settings, env),
-        sync_at_exit: settings.fsync,
+        sync_at_exit: !settings.no_fsync,
         ..LoadSpec::default()
     };
 
