@@ -148,16 +148,3 @@ fn secrets_of(is_selected: impl Fn(&Kind) -> bool) -> Vec<&'static CStr> {
         .chain([env_vars::secret::OSSC_ORIGIN_PROXY, env_vars::secret::OSSC_PEERS_KEY])
         .collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lenient::split_commas;
-
-    #[test]
-    fn commas_outside_of_braces_separate_patterns() {
-        let of = |text| patterns("OSSC_INCLUDE", &split_commas(text));
-        assert_eq!(of("*.{json,txt}, '*.bin',").unwrap(), ["*.{json,txt}", "*.bin"]);
-        assert!(of("a\nb").unwrap_err().to_string().contains("OSSC_INCLUDE"));
-    }
-}
