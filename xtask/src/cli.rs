@@ -6,7 +6,7 @@ use anyhow::Result;
 use clap::Parser;
 
 use crate::{
-    benchmarks, build, cmd, contract, demo, deny, dist, ebpf, fuzz, kubernetes, lint, picture, setup, soak,
+    benchmarks, build, cmd, demo, deny, dist, ebpf, fuzz, kubernetes, lint, picture, releases, setup, soak,
     stores, test, tidy, vm,
 };
 
@@ -24,8 +24,8 @@ pub(crate) enum Command {
     Demo(demo::Args),
     /// Set up, build, lint and run the tests (uses sudo; continuous integration runs this)
     Test(test::Args),
-    /// Build an earlier release, and run its contract on it (root; `test` runs the contracts on today's program)
-    Contract(contract::Args),
+    /// Build a release, and record what it stores, which `test` opens with today's program (root)
+    Record(releases::Args),
     /// Build packages of the release agent in target/dist: .deb, .rpm and .tar.gz
     Dist(dist::Args),
     /// Build packages, wheels, the chart and the image of a tag for both architectures, and print or run the uploads (root)
@@ -62,7 +62,7 @@ pub fn run() -> Result<()> {
         Command::Ebpf => ebpf::ebpf(),
         Command::Demo(args) => demo::demo(&args),
         Command::Test(args) => test::test(&args),
-        Command::Contract(args) => contract::contract(&args),
+        Command::Record(args) => releases::record(&args),
         Command::Dist(args) => dist::dist(&args),
         Command::Release(args) => dist::release::release(&args),
         Command::Deny => deny::deny(),

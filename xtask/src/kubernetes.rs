@@ -53,8 +53,8 @@ pub(crate) fn kubernetes(args: &Args) -> Result<()> {
     cmd::run(&mut tests)
 }
 
-/// The release whose installation the tests upgrade. `OSSC_PREVIOUS_RELEASE` names it, and the default is the first.
+/// The release whose installation the tests upgrade. `OSSC_PREVIOUS_RELEASE` names it, and the default is the last.
 fn previous_release() -> Result<Release> {
-    let Ok(version) = env::var("OSSC_PREVIOUS_RELEASE") else { return Ok(RELEASES[0]) };
-    releases::find(RELEASES, &version).context("invalid OSSC_PREVIOUS_RELEASE")
+    let Ok(version) = env::var("OSSC_PREVIOUS_RELEASE") else { return Ok(RELEASES[RELEASES.len() - 1]) };
+    releases::find(&version).context("invalid OSSC_PREVIOUS_RELEASE")
 }

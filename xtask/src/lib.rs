@@ -14,7 +14,6 @@ pub mod toolchain;
 pub mod xet;
 
 mod arch;
-mod contract;
 mod demo;
 mod deny;
 mod dist;

@@ -1,27 +1,26 @@
 //! The released versions, and how to get their programs from the history of the repository.
 //!
-//! `cargo xtask kubernetes` upgrades from them, and `cargo xtask contract` runs their contracts on them.
+//! `cargo xtask kubernetes` upgrades from them, and `cargo xtask record` records what they store.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::{cmd, toolchain};
+use crate::{build, cmd, setup, test, toolchain};
 
-/// All releases, the oldest first.
-pub(crate) const RELEASES: [Release; 6] = [
+/// All releases, the oldest first. 0.0.0 stands for the first one, which the changelog names by its date.
+pub(crate) const RELEASES: [Release; 8] = [
+    Release { version: "0.0.0", commit: "64d91d7" },
     Release { version: "0.1.0", commit: "d038c667" },
     Release { version: "0.2.0", commit: "5091a1dd" },
     Release { version: "0.3.0", commit: "798d18f1" },
     Release { version: "0.4.0", commit: "66ec6533" },
     Release { version: "0.5.0", commit: "3d6ce203" },
     Release { version: "0.6.0", commit: "b9aafe05" },
+    Release { version: "0.7.0", commit: "1b8fd236" },
 ];
-
-/// The oldest release that has a contract. Each later one has one, too.
-const FIRST_WITH_CONTRACT: &str = "0.5.0";
 
 /// A released version.
 #[derive(Debug, Clone, Copy)]
@@ -30,19 +29,38 @@ pub(crate) struct Release {
     pub(crate) commit: &'static str,
 }
 
-/// The releases that have a contract, the oldest first.
-pub(crate) fn with_contract() -> impl Iterator<Item = Release> {
-    RELEASES.into_iter().skip_while(|release| release.version != FIRST_WITH_CONTRACT)
+/// Arguments of `cargo xtask record`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The version of the release, such as 0.7.0
+    version: String,
+    /// Use this agent of the release, instead of building one from the history of the repository
+    #[arg(long, value_name = "PATH")]
+    agent: Option<PathBuf>,
 }
 
-/// Finds a version among some releases. The error lists their versions.
-pub(crate) fn find(releases: impl IntoIterator<Item = Release>, version: &str) -> Result<Release> {
-    let releases = Vec::from_iter(releases);
-    let found = releases.iter().find(|release| release.version == version);
+/// `cargo xtask record`: writes the image of what a release stores, and opens it with today's program.
+pub(crate) fn record(args: &Args) -> Result<()> {
+    let release = find(&args.version).context("no such release")?;
+    cmd::require_root("record")?;
+    setup::tests()?;
 
-    found.copied().with_context(|| {
-        let versions: Vec<_> = releases.iter().map(|release| release.version).collect();
-        format!("`{version}` is none of {}", versions.join(", "))
+    let recorded_agent = match &args.agent {
+        Some(agent) => path::absolute(agent).context("invalid --agent")?,
+        None => release.agent()?,
+    };
+    build::build()?;
+
+    let mut nextest = test::nextest("all", &cmd::root().join("target/release/ossc-agent"))?;
+    nextest.env("OSSC_TEST_RECORDED_VERSION", release.version);
+    nextest.env("OSSC_TEST_RECORDED_AGENT", recorded_agent);
+    cmd::run(nextest.args(["--test=main", "--no-capture", "updates::releases::a_new_recording_opens_slow"]))
+}
+
+/// Finds a release by its version. The error lists all versions.
+pub(crate) fn find(version: &str) -> Result<Release> {
+    RELEASES.into_iter().find(|release| release.version == version).with_context(|| {
+        format!("`{version}` is none of {}", RELEASES.map(|release| release.version).join(", "))
     })
 }
 
@@ -57,7 +75,7 @@ impl Release {
         // Outside of this workspace, whose settings do not apply to that build.
         let sources =
             tempfile::tempdir_in(toolchain::tools_dir()).context("cannot create a folder for sources")?;
-        self.extract(".", sources.path())?;
+        self.extract(sources.path())?;
 
         let mut cargo = cmd::cargo(&["build", "--locked", "--package=ossc-agent", "--target-dir=target"]);
         cmd::run(cargo.current_dir(sources.path()))?;
@@ -67,20 +85,15 @@ impl Release {
         Ok(agent)
     }
 
-    /// Writes a folder of this release's tree to the same relative path in `destination`.
-    pub(crate) fn extract(self, folder: &str, destination: &Path) -> Result<()> {
+    /// Writes this release's tree into `destination`.
+    fn extract(self, destination: &Path) -> Result<()> {
         let archive = destination.join("sources.tar");
 
         let mut git = Command::new("git");
-        git.args(["archive", "--output"]).arg(&archive).args([self.commit, folder]).current_dir(cmd::root());
+        git.args(["archive", "--output"]).arg(&archive).arg(self.commit).current_dir(cmd::root());
         cmd::run_quietly(&mut git)
             .context("the tests need the whole history: run `git fetch --unshallow`")?;
 
         cmd::run_quietly(Command::new("tar").arg("-xf").arg(&archive).current_dir(destination))
-    }
-
-    /// The name of the end-to-end test that runs this release's contract, without its module.
-    pub(crate) fn contract_test(self) -> String {
-        format!("v{}_holds_slow", self.version.replace('.', "_"))
     }
 }

@@ -1,12 +1,11 @@
 //! Custom lint rules for the project's source tree. They check file headers, where `unsafe` is allowed, circles of
-//! imports, the names of environment variables, comments on dependencies, links in the documentation, the contracts of
-//! releases, and the lists of supported kernels, of tests and of log events. `cargo xtask lint` runs them.
+//! imports, the names of environment variables, comments on dependencies, links in the documentation,
+//! and the lists of supported kernels, of tests and of log events. `cargo xtask lint` runs them.
 //!
 //! Every check reads a [`Tree`] in memory and returns [`Finding`]s, so that each rule can be tested on trees of a few
 //! lines. All checks run, and their findings are printed in one list.
 
 mod circles;
-mod contracts;
 mod env_vars;
 mod files;
 mod kernels;
@@ -78,7 +77,6 @@ fn check(tree: &Tree) -> Vec<Finding> {
     findings.extend(kernels::check(tree));
     findings.extend(test_lists::check(tree));
     findings.extend(log_events::check(tree));
-    findings.extend(contracts::check(tree));
     findings.sort();
     findings
 }

@@ -1,99 +1,59 @@
-//! Holds today's program to what each release did.
+//! Holds the program to its contract, a page of shell sessions.
 //!
-//! A contract is a page of shell sessions in `contracts/`, whose README has the rules. `transcript` parses a page,
-//! `session` runs the commands of one case, and `machine` and `store` are what these commands find.
+//! `contracts/README.md` explains the page. `transcript` parses it, `session` runs the commands of one case, and
+//! `machine` and `store` are what these commands find. `updates::releases` runs its own page in the same way.
 //!
 //! `OSSC_TEST_CONTRACT_CASE=Python cargo xtask test contracts` runs the cases whose titles contain that text.
 
-mod machine;
+pub(crate) mod machine;
 mod model;
-mod session;
+pub(crate) mod session;
 mod store;
-mod transcript;
+pub(crate) mod transcript;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
-use std::{env, fs, thread};
+use std::{env, fs};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 
+use self::machine::Machine;
 use self::transcript::Case;
+use crate::parallel;
 
 /// Environment variable that selects cases.
 const SELECTION: &str = "OSSC_TEST_CONTRACT_CASE";
-/// Cases that run at a time. A case waits for most of its time.
-const PARALLEL_CASES: usize = 4;
 
 #[test]
-fn v0_5_0_holds_slow() -> anyhow::Result<()> {
-    check("0.5.0.md")
+fn the_contract_holds_slow() -> anyhow::Result<()> {
+    let cases = read_page(&folder().join("contract.md"))?;
+    check(&cases, |case| session::play(&Machine::new()?, case))
 }
 
-#[test]
-fn v0_6_0_holds_slow() -> anyhow::Result<()> {
-    check("0.6.0.md")
-}
-
-#[test]
-fn v0_7_0_holds_slow() -> anyhow::Result<()> {
-    check("0.7.0.md")
-}
-
-/// The folder with the contracts and the scripts that they run.
+/// The folder with the contract and the scripts that it runs.
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/contracts")
 }
 
-/// Runs the selected cases of a contract, also after a failure.
-fn check(contract: &str) -> anyhow::Result<()> {
-    let text = fs::read_to_string(folder().join(contract)).with_context(|| format!("read {contract}"))?;
-    let mut cases = transcript::parse(&text).with_context(|| format!("parse {contract}"))?;
+/// The cases of a page that [`SELECTION`] selects.
+pub(crate) fn read_page(path: &Path) -> anyhow::Result<Vec<Case>> {
+    let text = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    let mut cases = transcript::parse(&text).with_context(|| format!("parse {}", path.display()))?;
 
     if let Ok(selection) = env::var(SELECTION) {
         cases.retain(|case| case.title.contains(&selection));
     }
+    Ok(cases)
+}
 
-    let queue = Mutex::new(cases.iter());
-    let next_case = || queue.lock().ok()?.next();
-    let failed = Mutex::new(Vec::new());
-    thread::scope(|scope| {
-        for _ in 0..PARALLEL_CASES {
-            scope.spawn(|| {
-                while let Some(case) = next_case() {
-                    if !passes(case) {
-                        failed.lock().unwrap_or_else(PoisonError::into_inner).push(case.title.as_str());
-                    }
-                }
-            });
-        }
-    });
-
-    let failed = failed.into_inner().unwrap_or_else(PoisonError::into_inner);
+/// Plays all cases, also after a failure.
+pub(crate) fn check(cases: &[Case], play: impl Fn(&Case) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+    let failed = parallel::failures(cases, play)?;
     ensure!(
         failed.is_empty(),
-        "{} of the {} cases of {contract} have failed. Users of that release rely on them, so change the program, \
-         not the contract. {SELECTION} selects a case by its title:\n{}",
+        "{} of {} cases have failed; {SELECTION} selects one by its title:\n{}",
         failed.len(),
         cases.len(),
         failed.join("\n")
     );
     Ok(())
-}
-
-/// Runs a case and prints its result. It gets a new thread, because its machine moves that thread into new namespaces.
-fn passes(case: &Case) -> bool {
-    let began = Instant::now();
-    let result = thread::scope(|scope| scope.spawn(|| session::play(case)).join());
-
-    match result.unwrap_or_else(|_| Err(anyhow!("a panic"))) {
-        Ok(()) => {
-            println!("ok in {:.1?}: {}", began.elapsed(), case.title);
-            true
-        }
-        Err(error) => {
-            println!("FAILED in {:.1?}: {}\n{error:#}\n", began.elapsed(), case.title);
-            false
-        }
-    }
 }

@@ -22,19 +22,13 @@ mod storm;
 mod table;
 mod volume;
 
-use std::fmt::Display;
-use std::sync::Mutex;
-use std::thread;
-use std::time::Instant;
-
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 
 use self::cell::Cell;
+use crate::parallel;
 
 /// Environment variable that selects cells.
 const SELECTION: &str = "OSSC_TEST_CELLS";
-/// Number of cells that run in parallel. A cell is idle for about half of its time.
-const PARALLEL_CELLS: usize = 4;
 
 #[test]
 fn each_pair_of_values_keeps_the_promises_slow() -> anyhow::Result<()> {
@@ -66,9 +60,7 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
         ensure!(!cells.is_empty(), "{SELECTION}={selection} selects no cell of this test");
     }
 
-    let mut failed = run_in_parallel(&cells, history::play)?;
-    failed.sort();
-
+    let failed = parallel::failures(&cells, |cell| history::play(*cell))?;
     let names = failed.join("\n");
     ensure!(
         failed.is_empty(),
@@ -77,40 +69,4 @@ fn run(mut cells: Vec<Cell>) -> anyhow::Result<()> {
         cells.len()
     );
     Ok(())
-}
-
-/// Runs the cells on [`PARALLEL_CELLS`] threads, and returns the names of those that failed.
-fn run_in_parallel<C>(cells: &[C], play: fn(C) -> anyhow::Result<()>) -> anyhow::Result<Vec<String>>
-where
-    C: Display + Copy + Send + Sync + 'static,
-{
-    let queue = Mutex::new(cells.iter().copied());
-    let next_cell = || queue.lock().ok()?.next();
-    let work = || {
-        let mut failed = Vec::new();
-        while let Some(cell) = next_cell() {
-            if !passes(cell, play) {
-                failed.push(cell.to_string());
-            }
-        }
-        failed
-    };
-
-    let failed: Result<Vec<Vec<_>>, _> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..PARALLEL_CELLS).map(|_| scope.spawn(work)).collect();
-        workers.into_iter().map(|worker| worker.join()).collect()
-    });
-    Ok(failed.map_err(|_| anyhow!("a worker has panicked"))?.concat())
-}
-
-/// Runs a cell and prints its result. The cell needs a new thread, which its node moves into new namespaces.
-fn passes<C: Display + Copy + Send + 'static>(cell: C, play: fn(C) -> anyhow::Result<()>) -> bool {
-    let began = Instant::now();
-    let result = thread::spawn(move || play(cell)).join().unwrap_or_else(|_| Err(anyhow!("a panic")));
-
-    match &result {
-        Ok(()) => println!("ok {cell} in {:.1?}", began.elapsed()),
-        Err(error) => println!("FAILED {cell} in {:.1?}: {error:#}\n", began.elapsed()),
-    }
-    result.is_ok()
 }

@@ -159,25 +159,6 @@ fn only_names_that_the_product_logs_are_log_events() {
 }
 
 #[test]
-fn a_release_has_a_contract_that_is_not_edited() {
-    const TESTS: &str = "tests/e2e/tests/contracts.rs";
-    const CONTRACT: &str = "tests/e2e/tests/contracts/0.5.0.md";
-    let read = |path| std::fs::read_to_string(crate::cmd::root().join(path)).unwrap();
-    let has_finding = |files: [(&str, &str); 2], path| places(files).contains(&format!("{path}:1: contract"));
-
-    let tests = read(TESTS);
-    let contract = read(CONTRACT);
-    let edited = contract.replacen("[status 3]", "[status 6]", 1);
-
-    assert!(!has_finding([(TESTS, &tests), (CONTRACT, &contract)], CONTRACT));
-    assert!(has_finding([(TESTS, &tests), (CONTRACT, &edited)], CONTRACT));
-    assert!(has_finding([(TESTS, &tests), ("README.md", "")], CONTRACT));
-
-    assert!(!has_finding([(TESTS, &tests), (CONTRACT, &contract)], TESTS));
-    assert!(has_finding([(TESTS, "//! No tests.\n"), (CONTRACT, &contract)], TESTS));
-}
-
-#[test]
 fn the_product_names_a_variable_by_its_constant() {
     for (code, is_stray) in [
         (r#"fn f() { get("OSSC_FROM"); }"#, true),

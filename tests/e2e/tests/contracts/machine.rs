@@ -22,6 +22,7 @@ use nix::sys::statvfs::statvfs;
 use super::store::{self, Store};
 use super::transcript::User;
 use crate::MIB;
+use crate::kubelet::{self, Kubelet};
 
 /// The time within which a command ends. Only one that hangs reaches it.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
@@ -30,19 +31,19 @@ pub(super) const STATE: &str = "/run/contract";
 /// The port at which the scripts `store` and `machine` reach the harness.
 pub(super) const CONTROL_PORT: u16 = 9999;
 
-/// Environment variable with another folder `ossc_agent` than that of this tree, for the agent of another release.
-const PACKAGE_VARIABLE: &str = "OSSC_TEST_PYTHON_PACKAGE";
 /// The Python package, with the programs in `bin`, as `pip install --target` leaves it.
 const SITE: &str = "/run/site";
 const CONNECTOR_LIBRARY: &str = "/run/site/libossc_preload.so";
 /// The mount point of the disk, which is the working directory of all commands.
 const DISK: &str = "/srv";
+/// The folder on the disk that is mounted at `/var/lib`.
+const VAR_LIB: &str = "/srv/lib";
 const DISK_BYTES: u64 = 256 * MIB;
 /// What a full disk has left for placeholders and small files. That is less than two shards.
 const ROOM_OF_FULL_DISK: u64 = 3 * MIB;
 
 /// The thread that has created a machine is on it, and so are the threads and processes that it starts.
-pub(super) struct Machine {
+pub(crate) struct Machine {
     pub(super) isolated: Isolated,
     systemd: FakeSystemd,
     store: Mutex<Store>,
@@ -50,38 +51,49 @@ pub(super) struct Machine {
     cgroup: Mutex<Option<MemoryCgroup>>,
     /// Where the last engine has found its first shard.
     first_shard_place: Mutex<String>,
-    _disk: Scratch,
+    kubelet: Kubelet,
+    /// The file system of a machine that has its own.
+    own_disk: Option<Scratch>,
 }
 
 impl Machine {
+    /// A machine with an empty disk, and the agent under test.
     pub(super) fn new() -> anyhow::Result<Self> {
-        let agent = Build::UnderTest.binary()?;
-        let own_package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
-        let package = std::env::var_os(PACKAGE_VARIABLE).map_or(own_package, PathBuf::from).canonicalize()?;
+        let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
+        let mut machine = Self::with_disk(&Build::UnderTest.binary()?, disk.path())?;
+        machine.own_disk = Some(disk);
+        Ok(machine)
+    }
+
+    /// A machine with this agent, which keeps all that outlasts a reboot in the folder `disk`.
+    pub(crate) fn with_disk(agent: &Path, disk: &Path) -> anyhow::Result<Self> {
+        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
+        let package = package.canonicalize()?;
 
         let mut needed = python::directories();
         needed.push(agent.parent().context("the agent has no folder")?.to_owned());
         needed.push(package.clone());
         let isolated = isolate(&needed)?;
 
-        let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
-        run(Command::new("mount").arg("--bind").arg(disk.path()).arg(DISK))?;
-        for folder in [home(User::Root), home(User::Ordinary), STATE, "/run/tmp"] {
-            fs::create_dir(folder)?;
+        run(Command::new("mount").arg("--bind").arg(disk).arg(DISK))?;
+        for folder in [home(User::Root), home(User::Ordinary), VAR_LIB, STATE, "/run/tmp"] {
+            fs::create_dir_all(folder)?;
         }
         for folder in [DISK, home(User::Ordinary)] {
             chown(folder, Some(user::ID), Some(user::ID))?;
         }
         fs::set_permissions("/run/tmp", Permissions::from_mode(0o1777))?;
+        run(Command::new("mount").args(["--bind", VAR_LIB, "/var/lib"]))?;
 
-        install(&agent, &package)?;
+        install(agent, &package)?;
         Ok(Self {
             isolated,
             systemd: FakeSystemd::start()?,
             store: Mutex::new(Store::start()?),
             cgroup: Mutex::default(),
             first_shard_place: Mutex::default(),
-            _disk: disk,
+            kubelet: Kubelet::start()?,
+            own_disk: None,
         })
     }
 
@@ -100,6 +112,8 @@ impl Machine {
         command.args(&words[1..]).current_dir(DISK);
 
         command.env_clear().envs(Store::variables());
+        let driver = self.kubelet.driver_variables().map(|(name, value)| format!("{name}={value}"));
+        command.env("DRIVER", driver.join(" "));
         command.env("HOME", home(user)).env("TMPDIR", "/run/tmp");
         command.env("PATH", format!("{SITE}/bin:/usr/sbin:/usr/bin:/sbin:/bin")).env("PYTHONPATH", SITE);
         command.env("HF_HUB_DISABLE_PROGRESS_BARS", "1").env("CONTROL_PORT", CONTROL_PORT.to_string());
@@ -140,7 +154,13 @@ impl Machine {
                 let is_ready = |messages: &[String], _| messages.iter().any(|text| text.contains("READY=1"));
                 self.systemd.wait_for("READY=1", TIME_LIMIT, is_ready)?;
             }
-            ["machine", "listeners"] => return listeners(),
+            ["machine", "listeners"] => return listeners(self.kubelet.api_port()),
+            ["machine", "mount-volume", pod] => {
+                let pod = Path::new(kubelet::PODS).join(pod);
+                ensure!(Store::volume().publish(&pod)?, "the driver has refused the volume");
+                return Ok(format!("{}\n", kubelet::target(&pod)));
+            }
+            ["machine", "unmount-volume", pod] => kubelet::unpublish(&Path::new(kubelet::PODS).join(pod))?,
             ["machine", "first-shard-place"] => return Ok(format!("{}\n", lock(&self.first_shard_place))),
 
             ["engine", "first-shard-read", place] => {
@@ -199,6 +219,7 @@ fn install(agent: &Path, package: &Path) -> anyhow::Result<()> {
     for (names, script) in [
         (&["vllm", "llama-server", "transformers", "server"][..], engine),
         (&["store", "machine"], read("control.sh")?),
+        (&["driver"], read("driver.sh")?),
         (&["python"], python),
         (&["await-file"], wait_for_file),
         (&["model-dir"], model_dir),
@@ -222,7 +243,7 @@ fn fill_disk(room: u64) -> anyhow::Result<()> {
 }
 
 /// The TCP and UDP addresses on which processes listen, except those of the harness, with one on each line.
-fn listeners() -> anyhow::Result<String> {
+fn listeners(api_port: u16) -> anyhow::Result<String> {
     let output =
         Command::new("ss").args(["--no-header", "--listening", "--numeric", "--tcp", "--udp"]).output()?;
     ensure!(output.status.success(), "ss has failed: {output:?}");
@@ -232,7 +253,7 @@ fn listeners() -> anyhow::Result<String> {
         // The columns are the protocol, the state, two queues, and the local address.
         let address = line.split_whitespace().nth(4).context("ss has printed no address")?;
         let port: u16 = address.rsplit(':').next().unwrap_or_default().parse()?;
-        if port != CONTROL_PORT && !store::PORTS.contains(&port) {
+        if ![CONTROL_PORT, api_port].contains(&port) && !store::PORTS.contains(&port) {
             addresses.insert(format!("{address}\n"));
         }
     }

@@ -1,9 +1,8 @@
-//! The versions of the model that the contracts load.
+//! The versions of the model that the sessions load.
 //!
-//! The contracts name its files and count its bytes, so they must not change.
+//! The images of `updates::releases` have these files, so no byte of them may change. They compress to almost nothing.
 
 use anyhow::bail;
-use oss_server::synthetic;
 use serde_json::json;
 
 const SHARDS: [&str; 3] = [
@@ -12,6 +11,8 @@ const SHARDS: [&str; 3] = [
     "model-00003-of-00003.safetensors",
 ];
 pub(super) const LAST_SHARD: &str = SHARDS[2];
+/// Each piece of a tensor begins with its own label. That is less than the smallest block, so no two blocks are equal.
+const PIECE_BYTES: usize = 64 << 10;
 
 /// The names and bytes of the files of a version. Only the first and the last shard and `config.json` differ between
 /// `v1` and `v2`, so that a program can get a mix, and an update has something to keep.
@@ -37,8 +38,11 @@ pub(super) fn files(version: &str) -> anyhow::Result<Vec<(&'static str, Vec<u8>)
 
 /// A shard with one tensor: the length of the header, the header, and the bytes (README of huggingface/safetensors).
 fn shard(layer: usize, version: &str, bytes: usize) -> Vec<u8> {
-    let mut tensor = vec![0; bytes];
-    synthetic::fill(synthetic::seed_of(&format!("{version}/{layer}")), 0, &mut tensor);
+    let mut tensor = vec![b'.'; bytes];
+    for (number, piece) in tensor.chunks_mut(PIECE_BYTES).enumerate() {
+        let label = format!("{version}/{layer}/{number}");
+        piece[..label.len()].copy_from_slice(label.as_bytes());
+    }
 
     let entry = json!({"dtype": "U8", "shape": [bytes], "data_offsets": [0, bytes]});
     let header = json!({format!("layers.{layer}"): entry}).to_string();

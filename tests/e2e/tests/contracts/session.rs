@@ -15,9 +15,8 @@ use nix::sys::signal::Signal;
 use super::machine::{CONTROL_PORT, Machine, STATE, TIME_LIMIT};
 use super::transcript::{Case, Step};
 
-/// Runs a case on a new machine, to which it moves this thread. An error has the standard error of all commands.
-pub(super) fn play(case: &Case) -> anyhow::Result<()> {
-    let machine = Machine::new()?;
+/// Runs a case on the machine of this thread. An error has the standard error of all commands.
+pub(crate) fn play(machine: &Machine, case: &Case) -> anyhow::Result<()> {
     let control = TcpListener::bind((Ipv4Addr::LOCALHOST, CONTROL_PORT))?;
     let has_ended = AtomicBool::new(false);
 
@@ -25,11 +24,11 @@ pub(super) fn play(case: &Case) -> anyhow::Result<()> {
         scope.spawn(|| {
             for connection in control.incoming().take_while(|_| !has_ended.load(Ordering::Relaxed)) {
                 // A script that gets no answer fails, and so does its case.
-                connection.and_then(|connection| answer(&machine, &connection)).ok();
+                connection.and_then(|connection| answer(machine, &connection)).ok();
             }
         });
 
-        let mut session = Session { machine: &machine, jobs: Vec::new(), ended: Vec::new() };
+        let mut session = Session { machine, jobs: Vec::new(), ended: Vec::new() };
         let result = case.steps.iter().try_for_each(|step| {
             session.run(step).with_context(|| format!("line {}, `{}`", step.line, step.command))
         });
@@ -76,6 +75,12 @@ impl Session<'_> {
     fn run(&mut self, step: &Step) -> anyhow::Result<()> {
         if let Some(line) = step.command.strip_suffix(" &") {
             return self.start_in_background(step, line);
+        }
+
+        if step.command == "kill-all" {
+            self.machine.isolated.kill("")?;
+            self.jobs.clear();
+            return Ok(());
         }
 
         let mut job = match step.command.as_str() {

@@ -1,10 +1,12 @@
 //! The servers of a case, and the command `store` that controls them.
 //!
-//! A bucket and a hub have the same model, and two registries have a ModelKit each. Their ports are fixed, because each case has its
-//! own network namespace.
+//! Two buckets and two hubs have the same model, and registries have ModelKits or an image. Each case has its own network
+//! namespace, so the ports can be fixed. They must be, because stored records name their endpoints.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,27 +15,31 @@ use oss_server::{
     ACCESS_KEY_ID, ACCESS_KEY_SECRET, Config, Dialect, Entry, Fault, HubConfig, Object, Operation, Rule,
     Server, synthetic,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::machine::{STATE, TIME_LIMIT};
 use super::model::{self, LAST_SHARD};
 use crate::MIB;
+use crate::kubelet::Volume;
 
 const BUCKET_PORT: u16 = 9000;
 const HUB_PORT: u16 = 9001;
 const BASE_KIT_PORT: u16 = 9002;
 const ADAPTER_KIT_PORT: u16 = 9003;
-pub(super) const PORTS: [u16; 4] = [BUCKET_PORT, HUB_PORT, BASE_KIT_PORT, ADAPTER_KIT_PORT];
+const IMAGE_PORT: u16 = 9004;
+const S3_PORT: u16 = 9005;
+const MODELSCOPE_PORT: u16 = 9006;
+pub(super) const PORTS: RangeInclusive<u16> = BUCKET_PORT..=MODELSCOPE_PORT;
 /// The folder of the model in the bucket.
 const PREFIX: &str = "qwen/";
 /// The repository at the hub and in the registries.
 const REPOSITORY: &str = "org/qwen";
 
 pub(super) struct Store {
-    bucket: Server,
-    hub: Server,
-    /// Empty until `upload-kits`.
+    buckets: [Server; 2],
+    hubs: [Server; 2],
+    /// Empty until `upload-kits` or `upload-image`.
     registries: Vec<Server>,
     /// The size of the last shard of the uploaded version.
     last_shard_bytes: u64,
@@ -45,8 +51,14 @@ impl Store {
     /// Starts the servers with the version `v1`.
     pub(super) fn start() -> anyhow::Result<Self> {
         let mut store = Self {
-            bucket: Server::start(config(BUCKET_PORT, Dialect::Oss, "models"))?,
-            hub: Server::start(config(HUB_PORT, Dialect::HuggingFace, REPOSITORY))?,
+            buckets: [
+                Server::start(config(BUCKET_PORT, Dialect::Oss, "models"))?,
+                Server::start(config(S3_PORT, Dialect::S3, "models"))?,
+            ],
+            hubs: [
+                Server::start(config(HUB_PORT, Dialect::HuggingFace, REPOSITORY))?,
+                Server::start(config(MODELSCOPE_PORT, Dialect::ModelScope, REPOSITORY))?,
+            ],
             registries: Vec::new(),
             last_shard_bytes: 0,
             is_holding: false,
@@ -60,15 +72,37 @@ impl Store {
     pub(super) fn variables() -> Vec<(&'static str, String)> {
         vec![
             ("URL", format!("oss://models/{PREFIX}")),
-            ("BASE_KIT", format!("oci://{}", kit_reference(BASE_KIT_PORT))),
-            ("ADAPTER_KIT", format!("oci://{}", kit_reference(ADAPTER_KIT_PORT))),
+            ("BASE_KIT", format!("oci://{}", reference(BASE_KIT_PORT))),
+            ("ADAPTER_KIT", format!("oci://{}", reference(ADAPTER_KIT_PORT))),
+            ("IMAGE", format!("oci://{}", reference(IMAGE_PORT))),
             ("OSS_ENDPOINT", format!("http://127.0.0.1:{BUCKET_PORT}")),
             ("OSS_REGION", Config::default().region),
             ("OSS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
             ("OSS_ACCESS_KEY_SECRET", ACCESS_KEY_SECRET.to_owned()),
             ("HF_ENDPOINT", format!("http://127.0.0.1:{HUB_PORT}")),
             ("HF_TOKEN", ACCESS_KEY_SECRET.to_owned()),
+            ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{S3_PORT}")),
+            ("AWS_REGION", Config::default().region),
+            ("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
+            ("AWS_SECRET_ACCESS_KEY", ACCESS_KEY_SECRET.to_owned()),
+            ("MODELSCOPE_ENDPOINT", format!("http://127.0.0.1:{MODELSCOPE_PORT}")),
+            ("MODELSCOPE_API_TOKEN", ACCESS_KEY_SECRET.to_owned()),
         ]
+    }
+
+    /// A pod's volume with the model of the first bucket, and the keys of that bucket.
+    pub(super) fn volume() -> Volume {
+        let entry = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        Volume {
+            secrets: BTreeMap::from([
+                entry("OSS_ACCESS_KEY_ID", ACCESS_KEY_ID),
+                entry("OSS_ACCESS_KEY_SECRET", ACCESS_KEY_SECRET),
+            ]),
+            attributes: BTreeMap::from([
+                entry("csi.storage.k8s.io/ephemeral", "true"),
+                entry("from", &format!("oss://models/{PREFIX}")),
+            ]),
+        }
     }
 
     /// Runs `store ARGUMENTS`, and returns its output.
@@ -76,16 +110,16 @@ impl Store {
         match *arguments {
             ["upload", version] => self.upload(version)?,
             ["upload-kits"] => self.upload_kits()?,
+            ["upload-image", version] => self.upload_image(version)?,
             ["put", name, mebibytes] => {
                 let object = Object::synthetic(synthetic::seed_of(name), mebibytes.parse::<u64>()? * MIB);
-                self.put(name, object);
+                self.put(name, &object);
             }
-            ["write", name, text] => self.put(name, Object::bytes(text)),
+            ["write", name, text] => self.put(name, &Object::bytes(text)),
+            ["remove", name] => self.remove(name),
 
-            ["down"] => {
-                self.bucket.set_refusing(true)?;
-                self.hub.set_refusing(true)?;
-            }
+            ["down"] => self.set_refusing(true)?,
+            ["up"] => self.set_refusing(false)?,
             ["answer", status, code, pattern] => {
                 let error = Fault::Error { status: status.parse()?, code: code.to_owned() };
                 self.add_fault(&Rule::new(error).key(pattern));
@@ -107,7 +141,7 @@ impl Store {
             }
             ["await-error"] => {
                 let has_error = |entries: &[Entry]| entries.iter().any(|entry| entry.status >= 500);
-                ensure!(self.bucket.log().wait(TIME_LIMIT, has_error), "no request has got an error");
+                ensure!(self.buckets[0].log().wait(TIME_LIMIT, has_error), "no request has got an error");
             }
             ["recover"] => self.recover(),
 
@@ -135,19 +169,42 @@ impl Store {
     }
 
     fn recover(&mut self) {
-        self.bucket.faults().clear();
-        self.hub.faults().clear();
+        for server in self.buckets.iter().chain(&self.hubs) {
+            server.faults().clear();
+        }
         self.is_holding = false;
     }
 
     fn add_fault(&self, rule: &Rule) {
-        self.bucket.faults().add(rule.clone());
-        self.hub.faults().add(rule.clone());
+        for server in self.buckets.iter().chain(&self.hubs) {
+            server.faults().add(rule.clone());
+        }
     }
 
-    fn put(&self, name: &str, object: Object) {
-        self.bucket.put(&format!("{PREFIX}{name}"), object.clone());
-        self.hub.put(name, object);
+    fn put(&self, name: &str, object: &Object) {
+        for (server, key) in self.keys_of(name) {
+            server.put(&key, object.clone());
+        }
+    }
+
+    fn remove(&self, name: &str) {
+        for (server, key) in self.keys_of(name) {
+            server.delete(&key);
+        }
+    }
+
+    /// Each bucket and hub, with its key for a file of the model.
+    fn keys_of(&self, name: &str) -> impl Iterator<Item = (&Server, String)> {
+        let buckets = self.buckets.iter().map(move |bucket| (bucket, format!("{PREFIX}{name}")));
+        buckets.chain(self.hubs.iter().map(move |hub| (hub, name.to_owned())))
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &Server> {
+        self.buckets.iter().chain(&self.hubs).chain(&self.registries)
+    }
+
+    fn set_refusing(&self, is_refusing: bool) -> anyhow::Result<()> {
+        self.servers().try_for_each(|server| server.set_refusing(is_refusing))
     }
 
     /// Replaces the model, and leaves the checksums by which the engine knows that version.
@@ -160,7 +217,7 @@ impl Store {
             if name == LAST_SHARD {
                 self.last_shard_bytes = bytes.len() as u64;
             }
-            self.put(name, Object::bytes(bytes));
+            self.put(name, &Object::bytes(bytes));
         }
 
         let folder = Path::new(STATE).join("versions");
@@ -171,7 +228,7 @@ impl Store {
     /// Uploads a base model, and an adapter that refers to it. Both are ModelKits of KitOps.
     fn upload_kits(&mut self) -> anyhow::Result<()> {
         let base = json!({"path": "model.gguf"});
-        let adapter = json!({"path": kit_reference(BASE_KIT_PORT), "parts": [{"path": "adapter_model.bin"}]});
+        let adapter = json!({"path": reference(BASE_KIT_PORT), "parts": [{"path": "adapter_model.bin"}]});
 
         self.registries = vec![
             serve_kit(BASE_KIT_PORT, &base, "model", "model.gguf")?,
@@ -180,12 +237,28 @@ impl Store {
         Ok(())
     }
 
+    /// Uploads a modelcar: an image with a compressed layer for each file.
+    fn upload_image(&mut self, version: &str) -> anyhow::Result<()> {
+        let registry = start_registry(IMAGE_PORT)?;
+
+        let mut layers = Vec::new();
+        for (name, bytes) in model::files(version)? {
+            let layer = gzip(&archive(&format!("models/{name}"), &bytes)?)?;
+            layers.push(put_blob(&registry, "application/vnd.oci.image.layer.v1.tar+gzip", layer));
+        }
+        let config = put_blob(&registry, "application/vnd.oci.image.config.v1+json", b"{}".to_vec());
+        put_manifest(&registry, &config, &layers);
+
+        self.registries.push(registry);
+        Ok(())
+    }
+
     /// The number of listings and the bytes of objects that were sent since the last call.
     fn take_requests(&self) -> anyhow::Result<(usize, u64)> {
         let mut listings = 0;
         let mut bytes = 0;
 
-        for log in [self.bucket.log(), self.hub.log()] {
+        for log in self.servers().map(Server::log) {
             ensure!(log.wait_idle(TIME_LIMIT), "a request is still running");
             listings += log.count(|entry| entry.operation == Operation::List);
             bytes += log.bytes_sent(|entry| entry.range.is_some());
@@ -204,44 +277,80 @@ fn config(port: u16, dialect: Dialect, bucket: &str) -> Config {
     }
 }
 
-fn kit_reference(port: u16) -> String {
+fn reference(port: u16) -> String {
     format!("127.0.0.1:{port}/{REPOSITORY}:latest")
 }
 
 /// Starts a registry with a ModelKit. Its Kitfile has this `model`, and its only layer has one small file.
-fn serve_kit(port: u16, model: &serde_json::Value, layer_kind: &str, file: &str) -> anyhow::Result<Server> {
-    // The manifest is a fixed answer, which cannot ask for a token.
-    let registry = Server::start(Config {
-        public: true,
-        hub: HubConfig { mirror: true, ..HubConfig::default() },
-        ..config(port, Dialect::Registry, REPOSITORY)
-    })?;
+fn serve_kit(port: u16, model: &Value, layer_kind: &str, file: &str) -> anyhow::Result<Server> {
+    let registry = start_registry(port)?;
+    let media_type = |kind| format!("application/vnd.kitops.modelkit.{kind}");
 
-    let mut header = tar::Header::new_gnu();
-    header.set_size(file.len() as u64);
-    header.set_mode(0o644);
-    let mut archive = tar::Builder::new(Vec::new());
-    archive.append_data(&mut header, file, file.as_bytes())?;
-    let layer = put_kit_blob(&registry, &format!("{layer_kind}.v1.tar"), archive.into_inner()?);
+    let layer = archive(file, file.as_bytes())?;
+    let layer = put_blob(&registry, &media_type(format!("{layer_kind}.v1.tar")), layer);
 
     let kitfile = json!({"manifestVersion": "1.0", "model": model}).to_string();
-    let kitfile = put_kit_blob(&registry, "config.v1+json", kitfile.into_bytes());
+    let kitfile = put_blob(&registry, &media_type("config.v1+json".to_owned()), kitfile.into_bytes());
 
-    let text = json!({"schemaVersion": 2, "config": kitfile, "layers": [layer]}).to_string();
-    registry.faults().add(Rule::new(Fault::Document { status: 200, text }).target("*/manifests/*"));
+    put_manifest(&registry, &kitfile, &[layer]);
     Ok(registry)
 }
 
+fn start_registry(port: u16) -> anyhow::Result<Server> {
+    // The manifest is a fixed answer, which cannot ask for a token.
+    Server::start(Config {
+        public: true,
+        hub: HubConfig { mirror: true, ..HubConfig::default() },
+        ..config(port, Dialect::Registry, REPOSITORY)
+    })
+}
+
+fn put_manifest(registry: &Server, config: &Value, layers: &[Value]) {
+    let text = json!({"schemaVersion": 2, "config": config, "layers": layers}).to_string();
+    registry.faults().add(Rule::new(Fault::Document { status: 200, text }).target("*/manifests/*"));
+}
+
 /// Adds a blob to a registry, and returns its descriptor.
-fn put_kit_blob(registry: &Server, kind: &str, bytes: Vec<u8>) -> serde_json::Value {
+fn put_blob(registry: &Server, media_type: &str, bytes: Vec<u8>) -> Value {
     let digits: Vec<_> = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
     let digest = digits.concat();
-    let descriptor = json!({
-        "mediaType": format!("application/vnd.kitops.modelkit.{kind}"),
-        "digest": format!("sha256:{digest}"),
-        "size": bytes.len(),
-    });
+    let descriptor =
+        json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": bytes.len()});
 
     registry.put(&digest, Object::bytes(bytes));
     descriptor
+}
+
+/// A tar archive with one file.
+fn archive(name: &str, bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
+    let mut header = tar::Header::new_gnu();
+    header.set_size(bytes.len() as u64);
+    header.set_mode(0o644);
+
+    let mut archive = tar::Builder::new(Vec::new());
+    archive.append_data(&mut header, name, bytes)?;
+    Ok(archive.into_inner()?)
+}
+
+/// The format of gzip (RFC 1952) with stored blocks (RFC 1951, 3.2.4). Stored records have the digest of a layer, which
+/// must not change with the version of a compressor.
+fn gzip(bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
+    const HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
+    const EMPTY_LAST_BLOCK: [u8; 5] = [1, 0, 0, 0xff, 0xff];
+
+    let mut output = HEADER.to_vec();
+    for block in bytes.chunks(u16::MAX.into()) {
+        let length = u16::try_from(block.len())?;
+        output.push(0);
+        output.extend(length.to_le_bytes());
+        output.extend((!length).to_le_bytes());
+        output.extend_from_slice(block);
+    }
+    output.extend(EMPTY_LAST_BLOCK);
+
+    let mut crc = flate2::Crc::new();
+    crc.update(bytes);
+    output.extend(crc.sum().to_le_bytes());
+    output.extend(crc.amount().to_le_bytes());
+    Ok(output)
 }

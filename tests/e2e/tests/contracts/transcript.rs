@@ -1,20 +1,30 @@
-//! Parses a contract into its cases.
+//! Parses a page of shell sessions into its cases.
 //!
 //! Each `console` block is a case, and the heading above it is its title. The README describes the lines of a block.
+
+use std::fmt;
 
 use anyhow::{Context, bail, ensure};
 
 /// A shell session on a new machine.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Case {
-    pub(super) title: String,
+pub(crate) struct Case {
+    /// The heading of the second level above it.
+    pub(crate) section: String,
+    pub(crate) title: String,
     pub(super) steps: Vec<Step>,
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.title)
+    }
 }
 
 /// A command with its expected result.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    /// Number of the command's first line in the contract, starting with 1.
+    /// Number of the command's first line on the page, starting with 1.
     pub(super) line: usize,
     pub(super) user: User,
     pub(super) command: String,
@@ -32,16 +42,23 @@ pub(super) enum User {
 
 pub(super) fn parse(text: &str) -> anyhow::Result<Vec<Case>> {
     let mut cases = Vec::new();
+    let mut section = "";
     let mut title = "";
     let mut lines = (1..).zip(text.lines());
 
     while let Some((number, line)) = lines.next() {
-        if line.starts_with('#') {
-            title = line.trim_start_matches(['#', ' ']);
+        if let Some(heading) = line.strip_prefix("## ") {
+            section = heading;
+        } else if let Some(heading) = line.strip_prefix("### ") {
+            title = heading;
         } else if line.starts_with("```") {
             ensure!(line == "```console", "line {number}: only `console` blocks are run");
             let block = lines.by_ref().take_while(|(_, line)| *line != "```");
-            cases.push(Case { title: title.to_owned(), steps: parse_block(block)? });
+            cases.push(Case {
+                section: section.to_owned(),
+                title: title.to_owned(),
+                steps: parse_block(block)?,
+            });
         }
     }
 
@@ -85,7 +102,7 @@ fn parse_block<'a>(lines: impl Iterator<Item = (usize, &'a str)>) -> anyhow::Res
 
 #[test]
 fn a_block_has_commands_with_their_output_and_status() -> anyhow::Result<()> {
-    let text = "## Title\nProse.\n```console\n$ one \\\n> two\nout put\n# three\n[status 4]\n```\n";
+    let text = "## Section\n### Title\n```console\n$ one \\\n> two\nout put\n# three\n[status 4]\n```\n";
 
     let first = Step {
         line: 4,
@@ -96,7 +113,10 @@ fn a_block_has_commands_with_their_output_and_status() -> anyhow::Result<()> {
     };
     let second =
         Step { line: 7, user: User::Root, command: "three".into(), output: String::new(), status: 4 };
-    assert_eq!(parse(text)?, [Case { title: "Title".into(), steps: vec![first, second] }]);
+    assert_eq!(
+        parse(text)?,
+        [Case { section: "Section".into(), title: "Title".into(), steps: vec![first, second] }]
+    );
 
     assert!(parse("```sh\n$ true\n```\n").is_err());
     assert!(parse("```console\noutput\n```\n").is_err());

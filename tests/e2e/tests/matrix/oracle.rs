@@ -22,6 +22,7 @@ use super::model::{FIRST_GGUF_SHARD, SHARD_BYTES, SHARDS, Version};
 use super::node::{Ended, Node, Running, TIME_LIMIT, retry};
 use super::table::Folder;
 use super::volume;
+use crate::kubelet;
 
 /// Exit status of `verify` for a file that differs.
 const DIFFERS: i32 = 7;
@@ -110,7 +111,7 @@ impl<'a> Oracle<'a> {
             Folder::ModelDir => found == node.model_dir(),
             Folder::UrlCache => found.starts_with(node.url_cache()),
             Folder::HubCache => found.starts_with(node.hub_cache()),
-            Folder::Volume => found.starts_with(volume::PODS),
+            Folder::Volume => found.starts_with(kubelet::PODS),
         };
         ensure!(is_right, "the files are in {}, but the manual has {folder:?}", found.display());
 

@@ -19,7 +19,7 @@ mod stop;
 use anyhow::{Context, ensure};
 
 use self::case::{Case, Entrance, Llama};
-use super::run_in_parallel;
+use crate::parallel;
 
 /// Number of cases in continuous integration. They include each entrance with each of its media.
 const CASES: usize = 24;
@@ -55,7 +55,7 @@ fn number(variable: &str, default: usize) -> anyhow::Result<usize> {
 }
 
 fn run(cases: Vec<Case>) -> anyhow::Result<()> {
-    let failed = run_in_parallel(&cases, play::play)?;
+    let failed = parallel::failures(&cases, |case| play::play(*case))?;
     ensure!(
         failed.is_empty(),
         "{} of {} cases failed; OSSC_TEST_CASES=1 and the seed repeat one:\n{}",

@@ -1,118 +1,162 @@
-//! Tests that what earlier releases have loaded opens without a fetch.
+//! Tests that what each release has stored opens, with the right bytes and without a fetch.
 //!
-//! `OSSC_EARLIER_AGENTS` has the paths of their agents, separated by colons. Each path ends with the commit of its
-//! release. Any user must be able to run them.
+//! `releases/stored.md` has two sessions for each case. A release has run the first one, and today's program runs the
+//! second one on what that has left. Records name inodes and birth times, which no archive keeps, so each release has a
+//! compressed image of its disk in `releases/`, with a folder for each case.
+//!
+//! `cargo xtask record VERSION` writes the image of a release.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, io};
 
-use anyhow::{Context, ensure};
-use e2e::agent::{Build, exit};
-use e2e::scratch::run;
-use e2e::user;
-use oss_server::Dialect;
+use anyhow::{Context, bail, ensure};
+use e2e::agent::Build;
+use e2e::scratch::{FileSystem, Scratch, run};
 
-use super::versions::snapshot;
-use super::{Site, checkpoint, expect_in, shard, with};
-use crate::recovery::keeper::wait_keeper_exit_of;
+use crate::MIB;
+use crate::contracts::machine::Machine;
+use crate::contracts::transcript::Case;
+use crate::contracts::{self, session};
 
-/// In the order in which releases have added them. `None` stands for a share.
-const SOURCES: [Option<Dialect>; 5] =
-    [Some(Dialect::Oss), Some(Dialect::S3), Some(Dialect::HuggingFace), Some(Dialect::ModelScope), None];
+/// Environment variable with the version whose image is recorded.
+const RECORDED_VERSION: &str = "OSSC_TEST_RECORDED_VERSION";
+/// Environment variable with the agent of that version.
+const RECORDED_AGENT: &str = "OSSC_TEST_RECORDED_AGENT";
+const IMAGE_SUFFIX: &str = ".ext4.zst";
+/// Leaves more than the fifth of the disk that the CSI driver keeps free.
+const IMAGE_BYTES: u64 = 256 * MIB;
 
-/// The sources of the agent at this path, and whether it has `download`. An unknown release gets all cases.
-fn features_of(agent: &str) -> (&'static [Option<Dialect>], bool) {
-    let is_one_of = |commits: [&str; 2]| commits.iter().any(|commit| agent.ends_with(commit));
-    if is_one_of(["64d91d7", "3f5bf58"]) {
-        (&SOURCES[..1], false)
-    } else if is_one_of(["d038c667", "5091a1dd"]) {
-        (&SOURCES[..4], true)
-    } else {
-        (&SOURCES, true)
+#[test]
+fn what_each_release_has_stored_opens_without_a_fetch_slow() -> anyhow::Result<()> {
+    let mut versions = Vec::new();
+    for entry in fs::read_dir(folder())? {
+        versions.extend(entry?.file_name().to_string_lossy().strip_suffix(IMAGE_SUFFIX).map(str::to_owned));
     }
-}
+    versions.sort();
+    ensure!(!versions.is_empty(), "there is no image");
 
-/// Loads a model with the `earlier` agent, and then in each way with this one.
-fn expect_no_fetch(earlier: &Path, store: Option<Dialect>, is_download: bool) -> anyhow::Result<()> {
-    let mut site = store.map_or_else(Site::with_share, Site::new)?;
-    let files = with(&checkpoint("v1", 2), &shard(1, 2), &"several blocks".repeat(200_000));
-    site.publish(&files)?;
-    let (dir, url, hub) = (site.node.model_dir(), site.url(), store.filter(|store| store.is_hub()));
-    let (variable, staging) = match hub {
-        Some(Dialect::HuggingFace) => ("HF_HUB_CACHE", "models--org--name/ossc"),
-        Some(_) => ("MODELSCOPE_CACHE", "models/org--name/ossc"),
-        None => ("MODEL_DIR", "."),
-    };
-    let arguments = [url.clone()].into_iter().chain(hub.is_none().then(|| dir.display().to_string()));
-
-    let mut load = Command::new("env");
-    load.args(user::SETPRIV.iter().filter(|_| is_download)).arg(earlier);
-    load.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH"));
-    load.envs(site.node.origin().environment()).envs(site.share.iter().map(|share| ("OSSC_FROM", share)));
-    load.envs(["HOME", "OSSC_STATE_DIR"].map(|name| (name, site.node.state_dir()))).env(variable, &dir);
-    match is_download {
-        true => load.arg("download").args(arguments.clone()),
-        false => load.arg("--exit-when-complete"),
-    };
-    run(&mut load)?;
-    wait_keeper_exit_of(&dir.join(staging).components().collect::<std::path::PathBuf>())?;
-
-    let folder = hub.map_or(Ok(dir.clone()), |hub| snapshot(&site, hub))?;
-    let inodes = || files.keys().map(|name| Ok(fs::metadata(folder.join(name))?.ino())).collect();
-    let before: anyhow::Result<Vec<_>> = inodes();
-    let agent = site.agent().env_remove("MODEL_DIR").env(variable, &dir);
-    let download = arguments.fold(agent.clone().subcommand("download"), |start, word| start.arg(word));
-    let agent = agent.arg("--exit-when-complete");
-    site.idle_log().clear();
-    let mut starts =
-        [download.clone().wrapped_by(user::SETPRIV), agent.clone().arg("--offline"), agent, download];
-    // The first releases leave their state closed. A user's `download` cannot check the files until root has opened it, and says so.
-    if fs::metadata(dir.join(".ossc")).is_ok_and(|state| state.uid() == 0 && state.mode() & 0o077 == 0) {
-        let refused = starts[0].run()?;
-        refused.expect_status(exit::LOCAL)?;
-        let message = refused.log_text();
-        ensure!(
-            message.contains("this user cannot access its state") && !message.contains("killed"),
-            "{message}"
-        );
-        starts.rotate_left(1);
+    let mut errors = Vec::new();
+    for version in versions {
+        println!("the image of {version}:");
+        if let Err(error) = open(&image_of(&version), &version) {
+            errors.push(format!("{version}: {error:#}"));
+        }
     }
-    for start in starts {
-        start.run()?.expect_status(exit::OK)?;
-        ensure!(site.fetched().is_empty(), "fetched: {:?}", site.fetched());
-        expect_in(&folder, &files)?;
-    }
-    ensure!(inodes()? == before?, "files were copied");
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(())
 }
 
+/// Keeps the page fit for the next release. `cargo xtask record` runs this test with a release in place of today's
+/// program.
 #[test]
-#[ignore = "needs the agents of earlier releases"]
-fn what_earlier_releases_have_loaded_opens_without_a_fetch() -> anyhow::Result<()> {
-    let agents = std::env::var_os("OSSC_EARLIER_AGENTS").context("set OSSC_EARLIER_AGENTS")?;
-    for earlier in std::env::split_paths(&agents) {
-        let (sources, has_download) = features_of(&earlier.to_string_lossy());
-        for &store in sources {
-            for is_download in [false, true].into_iter().filter(|it| has_download || !it) {
-                let case = format!("{}, {store:?}, download: {is_download}", earlier.display());
-                expect_no_fetch(&earlier, store, is_download).context(case.clone())?;
-                println!("opened: {case}");
+fn a_new_recording_opens_slow() -> anyhow::Result<()> {
+    let scratch = Scratch::directory()?;
+    let (version, agent, image) = match (env::var(RECORDED_VERSION), env::var_os(RECORDED_AGENT)) {
+        (Ok(version), Some(agent)) => (version.clone(), PathBuf::from(agent), image_of(&version)),
+        _ => (env!("CARGO_PKG_VERSION").to_owned(), Build::UnderTest.binary()?, scratch.path().join("image")),
+    };
+
+    record(&agent, &version, &image)?;
+    open(&image, &version)
+}
+
+fn folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/updates/releases")
+}
+
+fn image_of(version: &str) -> PathBuf {
+    folder().join(format!("{version}{IMAGE_SUFFIX}"))
+}
+
+/// The two sessions of the cases that a release has.
+#[derive(Default)]
+struct Sessions {
+    storing: Vec<Case>,
+    opening: Vec<Case>,
+}
+
+impl Sessions {
+    fn of(version: &str) -> anyhow::Result<Self> {
+        let mut blocks = contracts::read_page(&folder().join("stored.md"))?.into_iter();
+        let mut sessions = Self::default();
+
+        while let Some(storing) = blocks.next() {
+            let Some(opening) = blocks.next().filter(|opening| opening.title == storing.title) else {
+                bail!("the case `{storing}` needs two blocks");
+            };
+            let since = storing.section.strip_prefix("Since ").context("a section names no release")?;
+
+            if numbers(since)? <= numbers(version)? {
+                sessions.storing.push(storing);
+                sessions.opening.push(opening);
             }
+        }
+        Ok(sessions)
+    }
+}
+
+fn numbers(version: &str) -> anyhow::Result<Vec<u32>> {
+    let numbers: Result<_, _> = version.split('.').map(str::parse).collect();
+    numbers.with_context(|| format!("`{version}` is no version"))
+}
+
+/// Lets an agent store each case on a new disk, and compresses that disk into `compressed`.
+fn record(agent: &Path, version: &str, compressed: &Path) -> anyhow::Result<()> {
+    let scratch = Scratch::directory()?;
+    let image = scratch.path().join("disk");
+    File::create(&image)?.set_len(IMAGE_BYTES)?;
+    // Blocks and inodes have the sizes of a large disk. A journal would only add bytes.
+    run(Command::new("mkfs.ext4").args(["-q", "-b4096", "-I256", "-N4096", "-O^has_journal"]).arg(&image))?;
+
+    let disk = Scratch::from_image(&image, FileSystem::Ext4)?;
+    contracts::check(&Sessions::of(version)?.storing, |case| {
+        let folder = disk.path().join(&case.title);
+        fs::create_dir(&folder)?;
+        session::play(&Machine::with_disk(agent, &folder)?, case)
+    })?;
+
+    // Each release installs its own preloaded library, which would be most of the image.
+    let finish = "rm -rf */*/.cache/ossc/lib; sync -f .; fstrim .; mount -o remount,ro .";
+    run(Command::new("sh").args(["-ec", finish]).current_dir(disk.path()))?;
+
+    let mut encoder = zstd::Encoder::new(File::create(compressed)?, zstd::DEFAULT_COMPRESSION_LEVEL)?;
+    io::copy(&mut File::open(&image)?, &mut encoder)?;
+    encoder.finish()?;
+    Ok(())
+}
+
+/// Lets today's program open each case on a copy of the disk in `compressed`.
+fn open(compressed: &Path, version: &str) -> anyhow::Result<()> {
+    let scratch = Scratch::directory()?;
+    let image = scratch.path().join("disk");
+    unpack(compressed, &image).with_context(|| format!("unpack {}", compressed.display()))?;
+
+    let disk = Scratch::from_image(&image, FileSystem::Ext4)?;
+    let agent = Build::UnderTest.binary()?;
+    contracts::check(&Sessions::of(version)?.opening, |case| {
+        let folder = disk.path().join(&case.title);
+        ensure!(folder.is_dir(), "the image lacks this case; run `cargo xtask record {version}`");
+        session::play(&Machine::with_disk(&agent, &folder)?, case)
+    })
+}
+
+/// Writes the image as a sparse file.
+fn unpack(compressed: &Path, image: &Path) -> anyhow::Result<()> {
+    let mut decoder = zstd::Decoder::new(File::open(compressed)?)?;
+    let image = File::create(image)?;
+    image.set_len(IMAGE_BYTES)?;
+
+    let zeros = vec![0; 64 << 10];
+    let mut chunk = zeros.clone();
+    for offset in (0..IMAGE_BYTES).step_by(chunk.len()) {
+        decoder.read_exact(&mut chunk)?;
+        if chunk != zeros {
+            image.write_all_at(&chunk, offset)?;
         }
     }
     Ok(())
-}
-
-#[test]
-fn a_closed_state_is_not_reported_as_a_kill() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (earlier, agent) = (folder.path().join("agent"), Build::UnderTest.binary()?);
-    fs::write(
-        &earlier,
-        format!("#!/bin/sh\n'{}' \"$@\" && chmod 700 \"$MODEL_DIR/.ossc\"\n", agent.display()),
-    )?;
-    run(Command::new("chmod").arg("+x").arg(&earlier))?;
-    expect_no_fetch(&earlier, Some(Dialect::Oss), false)
 }
