@@ -14,10 +14,11 @@
 //!
 //! # Requests
 //!
-//! To wait for bytes, the library connects to [`SOCKET`] and sends one request, which consists of:
+//! Each connection to [`SOCKET`] carries one message, whose last byte gives its type. To wait for bytes, the library
+//! sends:
 //! 1. an offset and a length, as native 64-bit integers;
 //! 2. the name of the hidden file;
-//! 3. [`REQUEST_END`].
+//! 3. [`BYTES_REQUEST`].
 //!
 //! The answer is [`READY`] or [`FAILED`]. If the model is kept in memory, the answer is [`PART_IN_MEMORY`] or
 //! [`WHOLE_IN_MEMORY`] instead, and carries a descriptor of the file in memory (`SCM_RIGHTS`).
@@ -31,11 +32,11 @@
 
 use crate::env_vars;
 
-/// The last byte of a request.
-///
-/// The library of ossc 0.4 omits this byte. The downloader never answers such a request, because that old library would
-/// mistake any answer for [`READY`].
-pub const REQUEST_END: u8 = 0;
+/// The type of a request of the library.
+pub const BYTES_REQUEST: u8 = 0;
+/// The type of a request of another `run`, which follows the hash that identifies its load. The answer is [`READY`] if
+/// the downloader has the same load, and otherwise [`FAILED`].
+pub const JOIN_REQUEST: u8 = 1;
 /// The hidden file contains the requested bytes.
 pub const READY: u8 = 1;
 /// The download cannot fetch the requested bytes.

@@ -28,7 +28,7 @@ use ossc_gate::{GateMetrics, WaitingReader};
 use ossc_load::Load;
 use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{
-    ColdFile, FAILED, NO_BYTES, PART_IN_MEMORY, READY, REQUEST_END, WHOLE_IN_MEMORY,
+    BYTES_REQUEST, ColdFile, FAILED, JOIN_REQUEST, NO_BYTES, PART_IN_MEMORY, READY, WHOLE_IN_MEMORY,
 };
 use ossc_sys::unix_socket;
 
@@ -78,19 +78,21 @@ pub(super) fn identity(config: &Config, version: &str) -> Identity {
     blake3::hash(format!("{sources:?} {version}").as_bytes()).into()
 }
 
-/// Whether a server is running in `model_dir`, and is loading the files with this `identity`. The server replies only
-/// if the identity is its own.
+/// Whether a server is running in `model_dir`, and is loading the files with this `identity`.
 pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
     let Ok(ConnectOutcome::Connected(socket)) = ControlSocket::READERS.connect_to_query(model_dir) else {
         return false;
     };
     let socket = socket.as_fd();
 
+    let request = [&identity[..], &[JOIN_REQUEST]].concat();
+    let mut answer = [FAILED];
+
     let may_block = true;
-    unix_socket::set_timeout(socket, TIMEOUT).is_ok()
-        && unix_socket::send(socket, identity, &[], may_block).is_ok()
-        // Any reply of one byte means yes.
-        && matches!(unix_socket::receive(socket, &mut [0]), Ok((1, _)))
+    let exchanged = unix_socket::set_timeout(socket, TIMEOUT)
+        .and_then(|()| unix_socket::send(socket, &request, &[], may_block))
+        .and_then(|()| unix_socket::receive(socket, &mut answer));
+    exchanged.is_ok() && answer == [READY]
 }
 
 fn reply(socket: &OwnedFd, answer: u8) {
@@ -194,9 +196,8 @@ struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// A message consists of an offset and a length of 8 bytes each, the name, and the byte [`REQUEST_END`].
+    /// A message consists of an offset and a length of 8 bytes each, and the name.
     fn parse(message: &'a [u8]) -> Option<Self> {
-        let message = message.strip_suffix(&[REQUEST_END])?;
         let (offset, rest) = message.split_first_chunk()?;
         let (length, name) = rest.split_first_chunk()?;
         // This special offset and length mean that the library wants no bytes.
@@ -282,13 +283,18 @@ impl Server {
         let received = unix_socket::set_timeout(socket.as_fd(), TIMEOUT)
             .and_then(|()| unix_socket::receive(socket.as_fd(), &mut buffer));
         let Ok((length, _)) = received else { return };
-        let Some(message) = buffer.get(..length) else { return };
 
-        // This is no request of the library: another `run` asks whether this load has its files (see `serves`).
-        if self.identity == message {
-            return reply(&socket, READY);
+        match buffer.get(..length) {
+            Some([request @ .., BYTES_REQUEST]) => self.answer_library(socket, request),
+            Some([identity @ .., JOIN_REQUEST]) => {
+                reply(&socket, if self.identity == identity { READY } else { FAILED });
+            }
+            _ => {}
         }
-        let Some(request) = Request::parse(message) else { return };
+    }
+
+    fn answer_library(&self, socket: OwnedFd, request: &[u8]) {
+        let Some(request) = Request::parse(request) else { return };
         let Some(file) = find(&self.by_name, request.name) else {
             return reply(&socket, FAILED);
         };
@@ -413,6 +419,31 @@ mod tests {
     use ossc_base::{BlockIndex, ETag, Polynomial, SourceId};
     use ossc_modeldir::MIN_ANONYMOUS_BYTES;
     use ossc_sys::crc64::Crc64;
+
+    #[test]
+    fn only_a_yes_joins_a_load() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let config = ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: None };
+        let model = ModelFiles::open(&config, Vec::new())?;
+        let listener = ControlSocket::READERS.listen(model.model_dir())?;
+        // It ends like a request of the library.
+        let identity = [BYTES_REQUEST; 32];
+
+        for answer in [FAILED, READY] {
+            let is_joined = std::thread::scope(|scope| -> anyhow::Result<bool> {
+                let asking = scope.spawn(|| serves(&config.model_dir, &identity));
+                let socket = unix_socket::accept(listener.as_fd())?;
+                let mut request = [0; 64];
+                let (length, _) = unix_socket::receive(socket.as_fd(), &mut request)?;
+                assert_eq!(request[length - 1], JOIN_REQUEST);
+
+                reply(&socket, answer);
+                Ok(asking.join().unwrap())
+            })?;
+            assert_eq!(is_joined, answer == READY);
+        }
+        Ok(())
+    }
 
     /// Completes a file of one block.
     fn fill(file: &File) -> anyhow::Result<()> {

@@ -9,7 +9,7 @@
 //! library decodes the link's target, and asks the downloader over a Unix socket for the bytes that the program needs.
 
 use crate::protocol::{
-    DANGLING_PREFIX, NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, REQUEST_END, SOCKET,
+    BYTES_REQUEST, DANGLING_PREFIX, NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, SOCKET,
     WHOLE_IN_MEMORY,
 };
 use crate::python;
@@ -119,7 +119,7 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
         b"/../",
         SOCKET.as_bytes(),
     ])?;
-    let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[REQUEST_END]])?;
+    let request = CPath::join(&[&offset.to_ne_bytes(), &length.to_ne_bytes(), name, &[BYTES_REQUEST]])?;
 
     // Block all signals, and let ppoll(2) unblock some of them atomically. Otherwise a signal that arrived just before
     // the call would not interrupt the wait.
