@@ -2,7 +2,7 @@
 //!
 //! The OSS Connector is another model loader, whose users name its library in `LD_PRELOAD`. With this replacement at
 //! the same path, their commands work unchanged. When a program loads the replacement, the library starts the download
-//! by running a hidden subcommand, `coordinate` or `attach`.
+//! by running the hidden subcommand `coordinate`.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use clap::Subcommand;
 
 use super::exit::{self, Exit};
 use super::logging;
-use crate::run::preload::connector::{self, LIBRARY_PATH, is_own_library};
+use crate::run::preload::connector::{LIBRARY_PATH, is_own_library};
 use crate::run::preload::coordinator::coordinate;
 use crate::run::preload::library::write_library;
 use ossc_config::Log;
@@ -35,9 +35,6 @@ pub(super) enum Connector {
     /// The process that the library starts
     #[command(hide = true)]
     Coordinate,
-    /// The process that the library of release 0.5 starts
-    #[command(hide = true)]
-    Attach { pid: u32 },
 }
 
 impl Connector {
@@ -56,11 +53,6 @@ impl Connector {
             Self::Install { path } => install(&path),
             Self::Uninstall { path } => uninstall(&path),
             Self::Coordinate => coordinate(start_log).map_or_else(cannot_load, |()| Exit::SUCCESS),
-            Self::Attach { pid } => {
-                // `attach` returns only if it fails.
-                let Err(source) = connector::attach(pid, start_log);
-                cannot_load(source)
-            }
         }
     }
 }
@@ -106,7 +98,7 @@ fn report_change(path: &Path, changed: std::io::Result<()>) -> Exit {
 ///
 /// No warning is needed here. The download later executes `ossc-agent run`, which reports that problem.
 fn start_log(log: &Log) {
-    // These subcommands have no `--log-level`. The log is therefore brief, unless `log` differs from the defaults.
+    // The subcommand has no `--log-level`. The log is therefore brief, unless `log` differs from the defaults.
     let is_level_given = false;
     let started = logging::start_brief(log, is_level_given);
     if started.is_err() {

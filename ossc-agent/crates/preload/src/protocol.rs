@@ -118,8 +118,6 @@ impl core::fmt::Display for ColdFile {
 /// 4. eight random bytes, which change when the process executes another program;
 /// 5. the path below `MODEL_DIR`.
 ///
-/// The library of release 0.6 sends only the first item.
-///
 /// The answer is one byte. If no answer arrives, the library retries. A process that opens weights also receives a
 /// descriptor (SCM_RIGHTS) with a lock, which prevents an update of the model. A process keeps its first connection
 /// open, as a sign that the tree is alive.
@@ -158,7 +156,7 @@ pub mod tree {
 /// The messages with which a downloader reports that it has started.
 ///
 /// When the program is already running, the coordinator starts a `run` process that attaches to the program as its
-/// downloader. That process sends these messages to the coordinator. In ossc 0.5, the library itself received them.
+/// downloader. That process sends these messages to the coordinator.
 ///
 /// A message may carry a descriptor, which the receiver keeps open.
 pub mod attached {

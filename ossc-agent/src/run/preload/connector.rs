@@ -10,11 +10,9 @@
 //!    coordinator when the program may continue, with the messages of `ossc_preload::protocol::attached`.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
@@ -46,14 +44,6 @@ pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
 
 /// Installs the logger of this process.
 pub(crate) type StartLog = fn(&Log);
-
-/// Replaces this process with an `ossc-agent run` that provides the model for the running process `program`.
-///
-/// This function exists for the preloaded library of ossc 0.5. Later versions of the library use a coordinator instead.
-pub(crate) fn attach(program: u32, start_log: StartLog) -> io::Result<Infallible> {
-    let settings = Settings::new(program, read_command(program)?, start_log);
-    Err(settings.launcher(&["--in-memory"])?.exec())
-}
 
 /// The arguments of a process.
 pub(super) fn read_command(pid: u32) -> io::Result<Vec<OsString>> {

@@ -18,7 +18,7 @@ mod model;
 mod request;
 mod users;
 
-use std::io;
+use std::io::{self, Write as _};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -26,9 +26,9 @@ use std::process::Stdio;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 
-use self::launcher::{is_closed, stop_children};
+use self::launcher::is_closed;
 use self::model::{Answer, Model};
-use self::request::Request;
+use self::request::{NoRequest, Request};
 use super::connector::{Settings, StartLog, without_library};
 use crate::run::caller::Caller;
 use crate::run::program;
@@ -72,6 +72,23 @@ fn detach() -> io::Result<()> {
     ossc_sys::spawn::spawn_detached(&mut detached)
 }
 
+/// Ends the process of a library with another protocol, and tells its user why.
+fn refuse_library(connection: BorrowedFd<'_>) {
+    /// The exit status for wrong settings.
+    const STATUS: u8 = 2;
+
+    // The log starts only with the first valid request. Nobody is left to tell of a failed write.
+    writeln!(
+        io::stderr(),
+        "ossc-agent: the library in LD_PRELOAD is from another release of ossc; \
+         hint: replace it with `ossc-agent connector install`"
+    )
+    .ok();
+
+    let may_block = false;
+    unix_socket::send(connection, &[STATUS], &[], may_block).ok();
+}
+
 struct Coordinator {
     /// The process that has started the coordinator.
     program: u32,
@@ -87,7 +104,6 @@ struct Coordinator {
 /// What the coordinator serves. The first request decides this.
 struct Served {
     tree: String,
-    source: String,
     model: Model,
 }
 
@@ -161,7 +177,14 @@ impl Coordinator {
     }
 
     fn answer(&mut self, connection: OwnedFd) -> io::Result<Next> {
-        let Some(request) = Request::receive(connection.as_fd()) else { return Ok(Next::Serve) };
+        let request = match Request::receive(connection.as_fd()) {
+            Ok(request) => request,
+            Err(NoRequest::Silence) => return Ok(Next::Serve),
+            Err(NoRequest::OtherProtocol) => {
+                refuse_library(connection.as_fd());
+                return Ok(Next::Serve);
+            }
+        };
 
         // Every user can connect, so check the sender. The first request must come from this process's own user. Later
         // requests must carry the same secret tree name, which only the processes of the tree know.
@@ -177,14 +200,8 @@ impl Coordinator {
         let served = self.served.get_or_insert_with(|| {
             let settings = Settings::new(self.program, request.command.clone(), self.start_log);
             let model = Model::new(self.model_dir.clone(), settings);
-            Served { tree: request.tree.clone(), source: request.source.clone(), model }
+            Served { tree: request.tree.clone(), model }
         });
-        // A program may still have the library of release 0.6, which asks the same coordinator for all sources. If the
-        // source has changed, exit so that a new coordinator can serve the new source.
-        if served.source != request.source {
-            stop_children();
-            return Ok(Next::Exit);
-        }
 
         let answer = served.model.provide(&request, connection.as_fd())?;
         if !request.is_from_own_user() {

@@ -296,7 +296,7 @@ impl Model {
         match request.access {
             Access::Look => true,
             Access::List => request.is_from_own_user() && has_other_owner(),
-            Access::Start | Access::Open | Access::Unknown => false,
+            Access::Start | Access::Open => false,
         }
     }
 
@@ -335,9 +335,6 @@ impl Model {
             Access::Open if size.is_some() => Usage::OpenedFile,
             // The path is a folder, or a file that does not belong to the model.
             Access::Open | Access::List => Usage::Listed,
-            // The library of release 0.6 never reports that weights are opened, so its processes keep the version for
-            // as long as they live.
-            Access::Unknown => Usage::OpenedFile,
         };
         self.users.add(request.pid(), request.program_id, usage);
 

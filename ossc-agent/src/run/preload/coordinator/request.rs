@@ -40,8 +40,6 @@ pub(super) enum Access {
     Start,
     /// It opens a path.
     Open,
-    /// The request comes from the library of release 0.6, which does not report the kind of access.
-    Unknown,
 }
 
 /// A process's request for permission to continue with an access.
@@ -54,42 +52,51 @@ pub(super) struct Request {
     pub(super) name: String,
     /// The secret name of the sender's process tree.
     pub(super) tree: String,
-    /// The model's URL, from the sender's `OSS_PATH`.
-    pub(super) source: String,
     pub(super) sender: UnixCredentials,
     pub(super) command: Vec<OsString>,
 }
 
-impl Request {
-    /// Receives one request. Returns `None` if no valid request arrives in time.
-    pub(super) fn receive(connection: BorrowedFd<'_>) -> Option<Self> {
-        let mut buffer = [0; MAX_BYTES];
-        unix_socket::set_timeout(connection, TIMEOUT).ok()?;
-        let (length, _) = unix_socket::receive(connection, &mut buffer).ok()?;
+/// Why a connection has brought no request.
+pub(super) enum NoRequest {
+    /// No message has arrived in time.
+    Silence,
+    /// The message is from the library of a release with another protocol.
+    OtherProtocol,
+}
 
-        // The message is `TREE SOURCE`, a separator, one byte for the access, eight bytes for the program id, and the
-        // path.
-        let mut parts = buffer.get(..length)?.splitn(2, |byte| *byte == tree::SEPARATOR);
-        let identity = String::from_utf8_lossy(parts.next()?);
-        let (tree, source) = identity.split_once(' ')?;
-        let (access, rest) = match parts.next().and_then(<[u8]>::split_first) {
-            Some((&tree::LOOK, rest)) => (Access::Look, rest),
-            Some((&tree::LIST, rest)) => (Access::List, rest),
-            Some((&tree::START, rest)) => (Access::Start, rest),
-            Some((&tree::OPEN, rest)) => (Access::Open, rest),
-            _ => (Access::Unknown, &[][..]),
+impl Request {
+    /// Receives one request.
+    pub(super) fn receive(connection: BorrowedFd<'_>) -> Result<Self, NoRequest> {
+        let mut buffer = [0; MAX_BYTES];
+        let received = unix_socket::set_timeout(connection, TIMEOUT)
+            .and_then(|()| unix_socket::receive(connection, &mut buffer));
+        let (Ok((length @ 1.., _)), Ok(sender)) = (received, getsockopt(&connection, PeerCredentials)) else {
+            return Err(NoRequest::Silence);
         };
 
-        // A request of release 0.6 contains neither a program id nor a path.
-        let (program_id, path) = rest.split_first_chunk().unwrap_or((&[0; 8], &[]));
+        buffer.get(..length).and_then(|message| Self::parse(message, sender)).ok_or(NoRequest::OtherProtocol)
+    }
 
-        let sender = getsockopt(&connection, PeerCredentials).ok()?;
+    fn parse(message: &[u8], sender: UnixCredentials) -> Option<Self> {
+        let mut parts = message.splitn(2, |byte| *byte == tree::SEPARATOR);
+        let identity = String::from_utf8_lossy(parts.next()?);
+        let (tree, _source) = identity.split_once(' ')?;
+
+        let (access, rest) = parts.next()?.split_first()?;
+        let access = match *access {
+            tree::LOOK => Access::Look,
+            tree::LIST => Access::List,
+            tree::START => Access::Start,
+            tree::OPEN => Access::Open,
+            _ => return None,
+        };
+        let (program_id, path) = rest.split_first_chunk()?;
+
         Some(Self {
             access,
             program_id: u64::from_ne_bytes(*program_id),
             name: normalize(Path::new(OsStr::from_bytes(path))),
             tree: tree.to_owned(),
-            source: source.to_owned(),
             sender,
             command: read_command(sender.pid().unsigned_abs()).unwrap_or_default(),
         })
