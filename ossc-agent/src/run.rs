@@ -17,7 +17,7 @@
 mod abandoned_load;
 pub(crate) mod caller;
 pub(crate) mod choice;
-mod facts;
+pub(crate) mod facts;
 pub(crate) mod job;
 pub(crate) mod launch;
 pub(crate) mod model;

@@ -66,7 +66,7 @@ fn trace(server: &Server, llama: &Path, home: &Path) -> Result<PathBuf> {
 
     let mut command = cmd::die_with_parent("ossc-agent");
     command.args(["trace", "--format", "html", "--output"]).arg(&page).arg("--");
-    command.args(["ossc-agent", "run", "--state-dir", "state", "--model-dir", PREFIX]);
+    command.args(["ossc-agent", "run", "--sudo", "--state-dir", "state", "--model-dir", PREFIX]);
     command.args(["llama-server", "--model", MODEL, "--log-disable", "--port", &port.to_string()]);
     command.env_clear().env("PATH", path).env("HOME", home).envs(server.environment(PREFIX));
     let mut process =

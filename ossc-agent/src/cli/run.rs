@@ -1,7 +1,7 @@
 //! The command line of `ossc-agent run`, and its exit status.
 //!
 //! `ossc-agent run vllm serve Qwen/Qwen3-8B` starts the user's *program*, here vLLM, and downloads its model. The
-//! process that the user starts is the *launcher*. With privileges, it uses an *agent*, a downloader that makes the
+//! process that the user starts is the *launcher*. If asked to, it uses an *agent*, a downloader that makes the
 //! program's reads wait in the kernel until their bytes arrive.
 //!
 //! ossc also starts `run` itself: through sudo to get an agent, and on behalf of its preloaded library for a program
@@ -25,6 +25,7 @@ use super::message::print_message;
 use crate::agent::{self, Error, FromLauncher, ListenFds};
 use crate::run::caller::{self, Caller};
 use crate::run::choice::Privileges;
+use crate::run::facts::find_privileges;
 use crate::run::job::{Helpers, Task};
 use crate::run::launch::{self, Launcher};
 use crate::run::model::Model;
@@ -47,7 +48,7 @@ pub(super) use self::hints::{shell_words, suggest_for, suggest_without_privilege
 #[derive(Debug, Args)]
 #[command(mut_args = adapt_flag, override_usage = "ossc-agent run [OPTIONS] PROGRAM [ARGS]...")]
 pub(super) struct Run {
-    /// Load as root, so that reads wait in the kernel; the program still runs as you
+    /// Load with an agent, so that reads wait in the kernel; asks sudo unless you are root, and the program runs as you
     #[arg(long)]
     sudo: bool,
 
@@ -92,14 +93,18 @@ impl Run {
 
         // `run` is started by the user, by sudo on behalf of another `run`, or on behalf of the preloaded library.
         let caller = Caller::from_environment(&environment);
-        let privileges = if caller == Caller::User { find_privileges(self.sudo) } else { Privileges::None };
-        let runs_beside_program = caller != Caller::User || privileges != Privileges::None || self.sidecar;
+        let read = Model::read(&flags, &environment);
+        let privileges = match (&read, caller) {
+            (Ok(model), Caller::User) => find_privileges(&model.config, self.sudo),
+            _ => Privileges::None,
+        };
+
         // If this process does not become the program, remove the program's command from its own command line.
         // Otherwise `pgrep -f "vllm serve"` would find both processes.
+        let runs_beside_program = caller != Caller::User || privileges != Privileges::None || self.sidecar;
         if runs_beside_program {
             caller::hide_command(&flags.command);
         }
-
         if let Err(source) = privileges::set_nondumpable() {
             return exit::from_system_error("keep memory out of core files", source, exit::NO_LOG_ON_STDERR);
         }
@@ -116,7 +121,7 @@ impl Run {
             take_over_from_sidecar(&environment);
         }
 
-        let model = match Model::read(&flags, &environment) {
+        let model = match read {
             Ok(model) => model,
             Err(error) if caller == Caller::User => return start_without_model(error, &flags, &environment),
             Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
@@ -142,15 +147,6 @@ impl Run {
         let result =
             if caller == Caller::User { launcher.run(model, privileges) } else { launcher.attach(model) };
         report_outcome(result, log_on_stderr)
-    }
-}
-
-fn find_privileges(may_use_sudo: bool) -> Privileges {
-    // Creating a fanotify group tests whether this process has the privileges of an agent.
-    match ossc_gate::new_group() {
-        Ok(_) => Privileges::Own,
-        Err(_) if may_use_sudo => Privileges::Sudo,
-        Err(_) => Privileges::None,
     }
 }
 

@@ -7,7 +7,7 @@
 //! The incomplete files stay visible until root starts an agent or runs `ossc-agent hide`. So when `run` starts a
 //! program without an agent, it calls this module first.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
@@ -62,8 +62,6 @@ pub(super) struct ShownFiles {
     model_dir: PathBuf,
     /// The paths of the visible files. Empty if the hub's client is online, because it then fetches any missing file.
     paths: Vec<PathBuf>,
-    /// The folder `blobs` of a hub's cache. It is set only if the program reaches the load's files through links there.
-    blobs: Option<PathBuf>,
 }
 
 impl ShownFiles {
@@ -84,12 +82,7 @@ impl ShownFiles {
             }
         }
         let paths = tree.files.into_iter().map(|(path, _)| path).collect();
-
-        let blobs = match &config.hub_cache {
-            Some(cache) if config.wait_mode.policy().holds_locks => Some(cache.folder.join("blobs")),
-            _ => None,
-        };
-        Self { model_dir, paths, blobs }
+        Self { model_dir, paths }
     }
 
     /// Whether the program has lost files after the agent was killed.
@@ -98,13 +91,7 @@ impl ShownFiles {
     /// process blocks their readers.
     pub(super) fn are_lost(&self) -> bool {
         let is_any_hidden = self.paths.iter().any(|path| !path.exists());
-        is_any_hidden || (is_abandoned(&self.model_dir) && self.has_visible_holes())
-    }
-
-    fn has_visible_holes(&self) -> bool {
-        let Some(blobs) = &self.blobs else { return has_holes(&self.model_dir) };
-        let Ok(entries) = fs::read_dir(blobs) else { return false };
-        entries.flatten().map(|entry| entry.path()).any(|path| path.is_symlink() && is_incomplete(&path))
+        is_any_hidden || (is_abandoned(&self.model_dir) && has_holes(&self.model_dir))
     }
 }
 

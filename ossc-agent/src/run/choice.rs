@@ -40,50 +40,28 @@ impl Way {
     }
 }
 
-/// How the launcher can get the privileges of an agent.
+/// How the launcher gets the privileges of an agent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Privileges {
-    /// The launcher already has the privileges.
+    /// The user has asked for an agent, and the launcher has its privileges.
     Own,
-    /// The user has passed `--sudo`.
+    /// The user has passed `--sudo`, and the launcher lacks the privileges.
     Sudo,
+    /// The launcher starts no agent, whoever runs it.
     #[default]
     None,
-}
-
-/// Which ways can provide the features that the user's settings ask for. The variants are ordered from the weakest
-/// demand to the strongest.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Demand {
-    #[default]
-    Nothing,
-    /// A feature that both an agent and the library's helper provide, such as sharing the download with other nodes.
-    AgentOrLibrary,
-    /// A feature that only an agent provides, or that an agent provides differently from the library, such as
-    /// `--in-memory` or `--copy-dir`.
-    Agent,
-}
-
-/// Who is using the model directory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Occupant {
-    /// Nobody, or a load of this user.
-    #[default]
-    Nobody,
-    /// The unfinished load of another user.
-    OtherUser,
-    /// Processes that an earlier agent has left blocked on incomplete files. Only a new agent can take them over.
-    WaitingReaders,
 }
 
 /// What the launcher knows before it asks the source.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Facts {
     pub(super) privileges: Privileges,
-    pub(super) demand: Demand,
+    /// A setting asks for something that the locks cannot provide, such as `--in-memory`.
+    pub(super) needs_more_than_locks: bool,
     /// How the program finds a hub's model.
     pub(super) client: HubClient,
-    pub(super) occupant: Occupant,
+    /// The model directory has the unfinished load of another user.
+    pub(super) has_other_user: bool,
     pub(super) is_offline: bool,
     /// The program can wait in the preloaded library for this model.
     pub(super) can_preload: bool,
@@ -123,7 +101,7 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
     }
 
     // For a model on the disk, the library helps only if the program would otherwise wait for the whole download. With
-    // an agent, or with the locks of a hub's client, the program starts just as early. The library must also show each
+    // the locks of a hub's client, the program starts just as early. The library must also show each
     // file under its name at once. That is impossible if earlier weights have those names, or if the names are unknown.
     let starts_sooner = facts.would_wait_for_download() && !plan.has_earlier_weights && !plan.has_only_layers;
 
@@ -159,22 +137,20 @@ impl Facts {
         }
 
         match self.way_without_library() {
-            // The library can replace an agent, unless a feature needs the agent, or others use the directory.
-            Way::Agent => self.demand < Demand::Agent && self.occupant == Occupant::Nobody,
             // The library is better than the locks only for a model in memory.
             Way::Locks => self.may_fill_memory,
             // The library avoids the wait, but cannot load into a directory that another user is filling.
-            Way::DownloadFirst => self.occupant != Occupant::OtherUser,
-            Way::Library | Way::Sudo | Way::Join | Way::LocalFiles => false,
+            Way::DownloadFirst => !self.has_other_user,
+            Way::Library | Way::Agent | Way::Sudo | Way::Join | Way::LocalFiles => false,
         }
     }
 
     /// The best way other than [`Way::Library`].
     pub(super) fn way_without_library(&self) -> Way {
         let unprivileged = self.unprivileged_way();
-        // The locks are preferred even if an agent is possible. With locks, the hub's client returns only the paths of
+        // The locks are preferred even if the user allows an agent. With locks, the hub's client returns only the paths of
         // complete files. So the program is safe even if the downloading process exits early.
-        let locks_suffice = unprivileged == Way::Locks && self.demand == Demand::Nothing;
+        let locks_suffice = unprivileged == Way::Locks && !self.needs_more_than_locks;
 
         match self.privileges {
             Privileges::Own if !locks_suffice => Way::Agent,
@@ -186,7 +162,7 @@ impl Facts {
     fn unprivileged_way(&self) -> Way {
         if self.is_offline {
             Way::LocalFiles
-        } else if self.occupant == Occupant::OtherUser && self.client.is_online() {
+        } else if self.has_other_user && self.client.is_online() {
             Way::Join
         } else if self.client == HubClient::Locking {
             Way::Locks

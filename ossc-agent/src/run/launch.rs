@@ -167,7 +167,7 @@ impl Launcher<'_> {
         // another load. The next iteration plans again, without privileges.
         loop {
             let facts = facts::collect(&model.config, privileges, reasons.obstacle.is_none());
-            let plan = if facts.needs_plan() { model.plan(&facts)? } else { None };
+            let plan = if facts.needs_plan() { model.plan()? } else { None };
 
             for way in choice::choose(&facts, plan) {
                 if !way.has_agent() && is_first_without_agent {

@@ -5,7 +5,7 @@
 //! process. So the launcher keeps the source's *answer*, which is the listing or an error, and passes it on. The source
 //! is then listed only once.
 
-use super::choice::{Facts, PlanFacts};
+use super::choice::PlanFacts;
 use super::job::{Helpers, LoadJob, Task};
 use super::url_cache::cleaner;
 use super::url_cache::placement::{self, Contents};
@@ -77,11 +77,9 @@ impl Model {
     ///
     /// # Errors
     /// If a signal interrupts the listing.
-    pub(super) fn plan(&mut self, facts: &Facts) -> Result<Option<PlanFacts>, Error> {
+    pub(super) fn plan(&mut self) -> Result<Option<PlanFacts>, Error> {
         let config = &self.config;
         let answer = &mut self.answer;
-        // The plan depends on whether an agent would serve the program, if the `LD_PRELOAD` library is not used.
-        let has_agent = facts.way_without_library().has_agent();
 
         unless_stopped(async {
             // If the directory's status socket answers, an agent is serving the directory.
@@ -100,8 +98,9 @@ impl Model {
             // If the audit log cannot be opened, the load reports that later.
             telemetry.open_audit_log(config).ok();
 
-            let purpose = Purpose::Launch { has_agent };
-            match ossc_load::plan_from(answer.take(), config, purpose, telemetry.observers.clone()).await {
+            match ossc_load::plan_from(answer.take(), config, Purpose::Launch, telemetry.observers.clone())
+                .await
+            {
                 Ok(mut plan) => {
                     *answer = plan.answer.take();
                     Ok(plan_facts(&plan))

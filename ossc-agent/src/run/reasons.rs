@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use super::choice::{Facts, Occupant, PlanFacts, Way};
+use super::choice::{Facts, PlanFacts, Way};
 use ossc_config::HubClient;
 
 /// The reason if the library cannot be used because the model's folder is occupied.
@@ -21,7 +21,7 @@ const LAYERS: &str = "the files are in compressed layers";
 /// Why no agent is available to make the program wait in the kernel.
 #[derive(Debug, Clone)]
 pub(super) enum NoAgent {
-    /// `run` lacks the privileges of an agent, and `--sudo` could provide them.
+    /// The user has not asked for an agent, and `--sudo` could provide one.
     NeedsSudo,
     /// For any other reason.
     Because(String),
@@ -63,7 +63,7 @@ impl Reasons {
         let Self { no_agent, obstacle, refusal } = self;
         // The library is of no use here if the program downloads through a hub's client, such as `huggingface_hub`. Nor
         // does the library help while another user is loading the model. Only an agent could start the program earlier.
-        if facts.client != HubClient::None || facts.occupant == Occupant::OtherUser {
+        if facts.client != HubClient::None || facts.has_other_user {
             return no_agent.to_string();
         }
 

@@ -98,7 +98,7 @@ impl ModelSettings {
         merged.settings.http = merged.settings.http.or(merged.service_http.take());
 
         let mut config = check(&self.flags, &merged, &self.env)?;
-        config.load.wait_mode = agent_wait_mode(config.hub_client(), config.agent.unloads_files());
+        config.load.wait_mode = WaitMode::Kernel(config.hub_client());
         // The launcher has already logged the warnings.
         config.warnings.clear();
         Ok(config)
@@ -135,20 +135,6 @@ fn audit_to_standard_error(config: &mut Config) {
     }
 }
 
-/// Chooses how the program of an agent waits for incomplete files.
-///
-/// The program can wait at the lock files of its hub's client, or in the kernel. Lock files are preferred, because a
-/// file then appears only when it is complete. Even a killed agent leaves no incomplete file visible.
-///
-/// `unloads_files` means that a complete file may become incomplete again, through an eviction or a new version. The
-/// client does not wait for a file that it has already found, so only the kernel can protect such a file.
-fn agent_wait_mode(client: HubClient, unloads_files: bool) -> WaitMode {
-    match client {
-        HubClient::Locking if !unloads_files => WaitMode::AgentLocks,
-        _ => WaitMode::Kernel(client),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::ffi::OsString;
@@ -164,23 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_holds_the_locks_of_a_client_unless_files_become_incomplete_again() {
-        for (client, unloads_files, expected) in [
-            (C::None, false, W::Kernel(C::None)),
-            (C::Offline, false, W::Kernel(C::Offline)),
-            (C::Online, false, W::Kernel(C::Online)),
-            (C::Locking, false, W::AgentLocks),
-            (C::Locking, true, W::Kernel(C::Locking)),
-        ] {
-            assert_eq!(agent_wait_mode(client, unloads_files), expected, "{client:?}");
-        }
-    }
-
-    #[test]
     fn each_process_has_its_way_to_wait() {
         let vllm = settings("vllm serve a/b", Flags::default());
         assert_eq!(vllm.for_downloader().unwrap().wait_mode, W::DownloadLocks);
-        assert_eq!(vllm.for_elevated_agent().unwrap().wait_mode, W::AgentLocks);
+        assert_eq!(vllm.for_elevated_agent().unwrap().wait_mode, W::Kernel(C::Locking));
         assert_eq!(vllm.for_library().unwrap().wait_mode, W::Preload(C::Locking));
 
         let llama = settings("llama-server -hf a/b", Flags::default());

@@ -390,6 +390,7 @@ fn load_spec(
         Subcommand::Download => spec.caller = env.sudo_caller(),
         Subcommand::Service => {
             spec.wait_mode = WaitMode::Service;
+            spec.caller = env.sudo_caller();
             spec.other_copies.extend(
                 env.get_raw(env_vars::internal::OSSC_VOLUME_COPIES)
                     .unwrap_or_default()

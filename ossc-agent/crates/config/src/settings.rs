@@ -81,14 +81,6 @@ pub struct AgentSettings {
     pub is_gate_disabled: bool,
 }
 
-impl AgentSettings {
-    /// Whether a complete file may become incomplete again, by an eviction or a new version.
-    #[must_use]
-    pub fn unloads_files(&self) -> bool {
-        self.eviction.is_limited() || self.on_change != OnChange::default()
-    }
-}
-
 /// What `run` has learned from the program's command line.
 #[derive(Debug)]
 pub struct RunSettings {

@@ -121,8 +121,6 @@ pub enum Preconnect {
     None,
     /// A load follows, so its first connections are opened in advance.
     ForLoad,
-    /// A load is likely to follow in this process, with another client. That client takes over the connections.
-    ForNextClient,
 }
 
 impl Preconnect {

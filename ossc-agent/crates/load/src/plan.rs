@@ -24,7 +24,6 @@ use crate::base_model;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, Preconnect};
-use crate::other_users::has_earlier_weights;
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
@@ -55,11 +54,7 @@ pub enum Purpose<'a> {
     ///
     /// Such a plan does not check whether the source's new version has all the files of a model. The load that follows
     /// makes that check, and logs why it falls back to a copy.
-    Launch {
-        /// Whether an agent may do the load. If so, the plan tolerates an outage of the source, because an agent can
-        /// fall back to the complete copy in a hub cache.
-        has_agent: bool,
-    },
+    Launch,
     /// A program reads the files already in its directory, offline and without an agent.
     LocalFiles,
 }
@@ -190,7 +185,7 @@ pub async fn plan_from<'a>(
     // passes on even a failure.
     let listed = arrived_listing.take().map(SourceAnswer::Listed);
     let answer = match purpose {
-        Purpose::Launch { .. } => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
+        Purpose::Launch => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
         Purpose::Cache(_) if choice.basis == Basis::Current => listed,
         _ => None,
     };
@@ -212,7 +207,7 @@ impl<'a> Plan<'a> {
     pub fn for_version(spec: &'a LoadSpec, listed: &SavedListing) -> Result<Self> {
         let observers = Observers::default();
         let client = Client::for_sources([], observers.clone())?;
-        let purpose = Purpose::Launch { has_agent: false };
+        let purpose = Purpose::Launch;
         let planner = Planner { spec, purpose, client, observers, started: Instant::now() };
 
         let listing = Listing {
@@ -333,7 +328,7 @@ impl<'a> Planner<'a> {
             Purpose::Cache(_) => lenient,
             // The way in which the program is started allows an earlier version while the source is down.
             _ if policy.accepts_earlier_version => lenient,
-            Purpose::Launch { has_agent } => Rules { accepts_outage: has_agent, ..strict },
+            Purpose::Launch => strict,
             Purpose::Download(Target::Cache) => {
                 Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
             }
@@ -371,10 +366,6 @@ impl<'a> Planner<'a> {
     fn preconnect(&self) -> Preconnect {
         match self.purpose {
             Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
-            // The agent runs in the launcher's process. If the folder has weights, it usually fetches nothing.
-            Purpose::Launch { has_agent: true } if !has_earlier_weights(self.spec.folder()) => {
-                Preconnect::ForNextClient
-            }
             _ => Preconnect::None,
         }
     }
@@ -456,7 +447,7 @@ impl<'a> Planner<'a> {
         base_model::check(self.spec, &self.client, listing, shared_dir)?;
 
         let loader = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Launch { .. } | Purpose::LocalFiles => {
+            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Launch | Purpose::LocalFiles => {
                 return Ok(candidate);
             }
             Purpose::Download(_) => Loader::Download,
@@ -491,9 +482,7 @@ impl<'a> Planner<'a> {
             // `Basis::Immutable` means that the URL names a fixed version, such as a commit. A commit cannot change, so
             // an agent uses its recorded files without asking the source. A download asks the source even for a commit,
             // because its patterns may select other files than the earlier load did.
-            (Purpose::Agent(_) | Purpose::Launch { has_agent: true }, Basis::Immutable) => {
-                recorded::immutable_listing(spec, &destination)?
-            }
+            (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
             (_, Basis::Immutable | Basis::Current) => None,
             (Purpose::Cache(cache), _) => {
                 return Ok(cache.newest_complete(basis).map(|(model_dir, objects)| Candidate {

@@ -113,10 +113,7 @@ pub async fn start<R: Readers>(
     };
     // The program may have its own download library, such as `huggingface_hub`, which takes over if this load gives up.
     // If such a client is waiting, the load gives up on a stalled source after a timeout that suits the client.
-    let has_waiting_client = match purpose {
-        Purpose::Agent(_) => policy.holds_locks,
-        _ => policy.client.is_online(),
-    };
+    let has_waiting_client = gating == Gating::Ungated && policy.client.is_online();
     let is_takeover = matches!(purpose, Purpose::Agent(agent) if agent.is_takeover);
 
     let client_timeout = has_waiting_client.then(|| IdleTimeouts::for_client(spec).within_file);

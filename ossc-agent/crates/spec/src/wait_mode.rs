@@ -47,8 +47,6 @@ pub enum WaitMode {
     Service,
     /// The kernel blocks the program of `run` when it reads missing bytes.
     Kernel(HubClient),
-    /// The program's huggingface_hub waits for lock files that an agent holds.
-    AgentLocks,
     /// The program's huggingface_hub waits for lock files that a background download holds.
     DownloadLocks,
     /// The program of `run` waits in ossc's `LD_PRELOAD` library. The library asks a background download for each file,
@@ -102,10 +100,12 @@ impl WaitMode {
             Self::User => {
                 Policy { awaits_other_download: true, has_running_program: false, ..Self::Service.policy() }
             }
-            Self::AgentLocks => {
-                Policy { holds_locks: true, is_sparse: true, ..Self::Kernel(HubClient::Locking).policy() }
-            }
-            Self::DownloadLocks => Policy { listing_timeout: None, ..Self::AgentLocks.policy() },
+            Self::DownloadLocks => Policy {
+                holds_locks: true,
+                is_sparse: true,
+                listing_timeout: None,
+                ..Self::Kernel(HubClient::Locking).policy()
+            },
             Self::Launcher(client) => Policy {
                 is_sparse: client != HubClient::None,
                 has_running_program: false,
@@ -131,7 +131,6 @@ mod tests {
             (W::Kernel(C::None), (C::None, false, false, None, false, true)),
             (W::Kernel(C::Offline), (C::Offline, false, false, Some(10), false, true)),
             (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false, true)),
-            (W::AgentLocks, (C::Locking, true, true, Some(10), false, true)),
             (W::DownloadLocks, (C::Locking, true, true, None, false, true)),
             (W::Preload(C::None), (C::None, false, false, None, false, true)),
             (W::Preload(C::Locking), (C::Locking, false, false, Some(10), false, true)),

@@ -19,9 +19,9 @@ const COMMANDS: [(&str, bool); 7] = [
 /// An unprivileged known engine on a folder.
 const ENGINE: Facts = Facts {
     privileges: Privileges::None,
-    demand: Demand::Nothing,
+    needs_more_than_locks: false,
     client: HubClient::None,
-    occupant: Occupant::Nobody,
+    has_other_user: false,
     is_offline: false,
     can_preload: true,
     may_fill_memory: true,
@@ -87,7 +87,7 @@ impl Start {
     fn facts(self) -> (Facts, PlanFacts) {
         let facts = Facts {
             privileges: if self.user == "root" { Privileges::Own } else { Privileges::None },
-            demand: if self.place == "memory" { Demand::Agent } else { Demand::Nothing },
+            needs_more_than_locks: self.place == "memory",
             client: if self.names_hub_model() { HubClient::Locking } else { HubClient::None },
             can_preload: self.can_preload,
             is_first_load: true,
@@ -126,7 +126,7 @@ fn the_first_way_is_the_one_in_the_manual() {
 
 #[test]
 fn the_library_comes_first_only_where_it_gains_something() {
-    let root = Facts { privileges: Privileges::Own, ..ENGINE };
+    let agent = Facts { privileges: Privileges::Own, ..ENGINE };
     let vllm = Facts { client: HubClient::Locking, ..ENGINE };
     let llama = Facts { client: HubClient::Online, ..ENGINE };
     let update = |plan| PlanFacts { has_earlier_weights: true, ..plan };
@@ -141,11 +141,8 @@ fn the_library_comes_first_only_where_it_gains_something() {
         (vllm, Some(MEMORY), &[Library, Locks]),
         (llama, Some(DISK), &[DownloadFirst]),
         (llama, Some(MEMORY), &[Library, DownloadFirst]),
-        (root, Some(DISK), &[Agent]),
-        (root, Some(MEMORY), &[Library, Agent]),
-        (Facts { demand: Demand::AgentOrLibrary, ..root }, Some(MEMORY), &[Library, Agent]),
-        (Facts { demand: Demand::Agent, ..root }, Some(MEMORY), &[Agent]),
-        (Facts { occupant: Occupant::WaitingReaders, ..root }, Some(MEMORY), &[Agent]),
+        (agent, Some(DISK), &[Agent]),
+        (agent, Some(MEMORY), &[Agent]),
         (Facts { privileges: Privileges::Sudo, ..ENGINE }, Some(MEMORY), &[Sudo]),
     ] {
         assert_eq!(choose(&facts, plan), expected, "{facts:?}, {plan:?}");
@@ -154,31 +151,30 @@ fn the_library_comes_first_only_where_it_gains_something() {
 
 #[test]
 fn without_a_plan_the_way_follows_from_the_facts() {
-    use super::{Demand as D, HubClient as C, Occupant::Nobody, Occupant::OtherUser, Privileges as P};
+    use super::{HubClient as C, Privileges as P};
 
-    for (privileges, client, demand, is_offline, occupant, expected) in [
-        (P::Own, C::None, D::Nothing, false, Nobody, Agent),
-        (P::Own, C::Offline, D::Nothing, false, Nobody, Agent),
-        (P::Own, C::Online, D::Agent, false, Nobody, Agent),
-        (P::Own, C::Locking, D::Nothing, false, Nobody, Locks),
-        (P::Own, C::Locking, D::Nothing, true, OtherUser, Agent),
-        (P::Own, C::Locking, D::AgentOrLibrary, false, Nobody, Agent),
-        (P::Own, C::Locking, D::Agent, false, Nobody, Agent),
-        (P::Sudo, C::None, D::Nothing, false, Nobody, Sudo),
-        (P::Sudo, C::Locking, D::Nothing, false, Nobody, Locks),
-        (P::Sudo, C::Locking, D::Nothing, false, OtherUser, Sudo),
-        (P::Sudo, C::Locking, D::Agent, false, Nobody, Sudo),
-        (P::None, C::Locking, D::Agent, false, Nobody, Locks),
-        (P::None, C::Locking, D::Nothing, false, OtherUser, Join),
-        (P::None, C::Locking, D::Nothing, true, OtherUser, LocalFiles),
-        (P::None, C::Online, D::Nothing, false, Nobody, DownloadFirst),
-        (P::None, C::Online, D::Nothing, false, OtherUser, Join),
-        (P::None, C::None, D::Nothing, false, OtherUser, DownloadFirst),
+    for (privileges, client, needs_more_than_locks, is_offline, has_other_user, expected) in [
+        (P::Own, C::None, false, false, false, Agent),
+        (P::Own, C::Offline, false, false, false, Agent),
+        (P::Own, C::Online, true, false, false, Agent),
+        (P::Own, C::Locking, false, false, false, Locks),
+        (P::Own, C::Locking, false, true, true, Agent),
+        (P::Own, C::Locking, true, false, false, Agent),
+        (P::Sudo, C::None, false, false, false, Sudo),
+        (P::Sudo, C::Locking, false, false, false, Locks),
+        (P::Sudo, C::Locking, false, false, true, Sudo),
+        (P::Sudo, C::Locking, true, false, false, Sudo),
+        (P::None, C::Locking, true, false, false, Locks),
+        (P::None, C::Locking, false, false, true, Join),
+        (P::None, C::Locking, false, true, true, LocalFiles),
+        (P::None, C::Online, false, false, false, DownloadFirst),
+        (P::None, C::Online, false, false, true, Join),
+        (P::None, C::None, false, false, true, DownloadFirst),
         // The other load may be a download, whose files are not there yet.
-        (P::None, C::Offline, D::Nothing, false, OtherUser, DownloadFirst),
-        (P::None, C::None, D::Nothing, true, Nobody, LocalFiles),
+        (P::None, C::Offline, false, false, true, DownloadFirst),
+        (P::None, C::None, false, true, false, LocalFiles),
     ] {
-        let facts = Facts { privileges, client, demand, is_offline, occupant, ..ENGINE };
+        let facts = Facts { privileges, client, needs_more_than_locks, is_offline, has_other_user, ..ENGINE };
         assert_eq!(choose(&facts, None), [expected], "{facts:?}");
     }
 }
@@ -198,15 +194,15 @@ fn a_first_load_into_a_folder_leaves_the_listing_to_the_helper() {
     assert_eq!(choose(&first, None), [Library, DownloadFirst]);
 
     // For these starts, the listing decides whether the library comes first.
-    for facts in [
-        Facts { may_have_layers: true, ..first },
-        Facts { privileges: Privileges::Own, ..first },
-        Facts { client: HubClient::Online, ..first },
-    ] {
+    for facts in [Facts { may_have_layers: true, ..first }, Facts { client: HubClient::Online, ..first }] {
         assert!(facts.needs_plan(), "{facts:?}");
     }
 
-    for facts in [Facts { can_preload: false, ..first }, Facts { is_offline: true, ..first }] {
+    for facts in [
+        Facts { can_preload: false, ..first },
+        Facts { is_offline: true, ..first },
+        Facts { privileges: Privileges::Own, ..first },
+    ] {
         assert!(!choose(&facts, None).contains(&Library), "{facts:?}");
     }
 }

@@ -90,7 +90,7 @@ fn wait_until_ready(output: ChildStdout) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Explains why a launcher without privileges has no agent. Suggests `--sudo` only where that can work.
+/// Explains why a launcher has no agent. Suggests `--sudo` only where that can work.
 pub(in crate::run) fn why_no_agent(config: &Config) -> NoAgent {
     // The model directory may not exist yet, so examine the nearest folder that can be opened.
     let mut folders = config.files.model_dir.ancestors();
@@ -99,7 +99,9 @@ pub(in crate::run) fn why_no_agent(config: &Config) -> NoAgent {
     let is_unsupported = matches!(file_system, Some(FileSystem::Other(_)));
     let can_hold_readers = config.in_memory || !is_unsupported;
 
-    if can_hold_readers && sudo::can_provide(Capability::CAP_SYS_ADMIN) {
+    let can_get_privileges =
+        || ossc_gate::new_group().is_ok() || sudo::can_provide(Capability::CAP_SYS_ADMIN);
+    if can_hold_readers && can_get_privileges() {
         NoAgent::NeedsSudo
     } else {
         NoAgent::Because("readers cannot wait in the kernel here".to_owned())
