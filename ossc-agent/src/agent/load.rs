@@ -113,8 +113,6 @@ struct AgentLoop<'a> {
     complete_at: Option<Instant>,
     /// The process ids of the readers that have already been saved to the disk (see `record_readers`).
     known_readers: Vec<u32>,
-    /// The error to exit with if all listed files are complete, but the source lacks some weight files of the model.
-    missing_shards: Option<Error>,
     /// Why the new files must not replace the model's previous version, if a second listing of the source shows that.
     refusal: Option<ossc_load::Error>,
     /// Whether the loaded version has been made final, so that it is no longer rolled back.
@@ -252,7 +250,6 @@ impl<'a> AgentLoop<'a> {
             persist,
             complete_at: None,
             known_readers: Vec::new(),
-            missing_shards: None,
             refusal: None,
             is_confirmed: false,
             unstage_at: None,
@@ -336,10 +333,7 @@ impl<'a> AgentLoop<'a> {
             return None;
         }
         if self.is_finished() {
-            return match self.missing_shards.take() {
-                Some(error) => Some(Exit::Failed(error)),
-                None => Some(Exit::Ended(Outcome::Complete)),
-            };
+            return Some(Exit::Ended(Outcome::Complete));
         }
         self.load.pending.completion_error().map(|error| Exit::Failed(error.into()))
     }

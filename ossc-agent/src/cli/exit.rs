@@ -176,6 +176,7 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
         | Error::OwnedByOtherUser { .. }
         | Error::Overtaken { .. }
         | Error::ServedVersionOutdated { .. }
+        | Error::VersionInUse { .. }
         | Error::NothingRecorded { .. }
         | Error::IncompleteOffline { .. }
         | Error::MissingOffline { .. }
@@ -184,7 +185,7 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
         | Error::TmpfsBeyondLimit { .. }
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,
-        Error::Missing { .. } | Error::MissingShards { .. } | Error::IncompleteUpdate { .. } => 10,
+        Error::Missing { .. } | Error::IncompleteUpdate { .. } => 10,
         Error::Fetch(_) | Error::System(_) | Error::Cancelled => 1,
     }
 }

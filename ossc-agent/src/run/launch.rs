@@ -113,6 +113,8 @@ impl Launcher<'_> {
     /// Provides the model for a program that is already running, and is blocked in the preloaded library. This is the
     /// case if the program was started with the OSS Connector's variables.
     pub(crate) fn attach(&self, mut model: Model) -> Result<Outcome, Error> {
+        warnings::warn_about_settings(self.flags, &model.config);
+
         let means = Means {
             privileges: Privileges::None,
             ld_preload: LdPreload::Loaded,

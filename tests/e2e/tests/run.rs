@@ -1,7 +1,6 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod abandoned;
-mod agent_locks;
 mod cache_contents;
 mod commands;
 pub(crate) mod conda;
@@ -12,6 +11,7 @@ mod disk_copy;
 mod engines;
 mod first_minute;
 mod gguf_urls;
+mod hub_agent;
 mod in_memory;
 mod lifetime;
 mod listings;
@@ -130,7 +130,7 @@ fn a_silent_hub_does_not_keep_the_program_from_starting_slow() -> anyhow::Result
     let machine = Machine::with_hub(&[])?;
     machine.install("vllm", "#!/bin/sh\nexit 7\n")?;
     machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
-    let ended = machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?;
+    let ended = machine.run_with_agent().arg(WITH_GATE).command(VLLM).run()?;
     ended.expect_status(7)?;
     ended.expect_event(WAY_CHOSEN, &["alone", "timed out after"])
 }
@@ -144,7 +144,7 @@ fn root_uses_the_locks_on_a_file_system_that_cannot_hold_readers_slow() -> anyho
     let options =
         format!("lowerdir={},upperdir={},workdir={}", lower.display(), upper.display(), work.display());
     run(Command::new("mount").args(["-t", "overlay", "overlay", "-o", &options]).arg(machine.home()))?;
-    let result = run_behind_locks(&machine, machine.run_as_root().arg(WITH_GATE));
+    let result = run_behind_locks(&machine, machine.run_with_agent().arg(WITH_GATE));
     let idle = machine.wait_until_idle();
     unmount(&machine.home())?;
     result?.expect_status(exit::OK).and(idle)?;
@@ -164,7 +164,7 @@ fn a_blob_of_the_shared_store_is_left_to_the_client_slow() -> anyhow::Result<()>
     );
     ensure!(machine.alone(&["sh", "-ec", &script])?.status.success(), "no shared store");
     partial_files::idle_log(&machine)?.clear();
-    machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(exit::OK)?;
+    machine.run_with_agent().arg(WITH_GATE).command(VLLM).run()?.expect_status(exit::OK)?;
     let to_agent = machine.sent_weights(&[true]);
     ensure!(to_agent == SHARDS[1..], "to the agent {to_agent:?}");
     Ok(())
@@ -227,13 +227,15 @@ fn without_privileges_a_bucket_is_downloaded_first() -> anyhow::Result<()> {
 }
 
 #[test]
-fn with_privileges_readers_wait_in_the_kernel_and_other_runs_just_start_slow() -> anyhow::Result<()> {
+fn with_an_agent_readers_wait_in_the_kernel_and_other_runs_just_start_slow() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let mut runs = Vec::new();
-    for (start, way) in
-        [(machine.run_as_root(), "gate"), (machine.run_as_root(), "present"), (machine.run(), "present")]
-    {
+    for (start, way) in [
+        (machine.run_with_agent(), "gate"),
+        (machine.run_with_agent(), "present"),
+        (machine.run(), "present"),
+    ] {
         let running = start.command(READ_BUCKET).spawn()?;
         expect_way(&running, way)?;
         wait_for_line(&running, "started")?;
@@ -281,7 +283,7 @@ fn the_program_starts_if_the_agent_cannot_help() -> anyhow::Result<()> {
         .faults()
         .add(Rule::new(Fault::Error { status: 401, code: "Unauthorized".into() }));
     check(machine.run().command(VLLM), "token")?;
-    check(machine.run_as_root().arg(WITH_GATE).command(VLLM), "token")
+    check(machine.run_with_agent().arg(WITH_GATE).command(VLLM), "token")
 }
 
 /// Runs programs that show their state with `start`, and with env(1) in its place.
@@ -324,11 +326,29 @@ fn expect_same_state(start: &AgentCommand, user: &[&str]) -> anyhow::Result<()> 
 }
 
 #[test]
+fn root_starts_an_agent_only_on_request() -> anyhow::Result<()> {
+    for (options, way) in [
+        (&[][..], "download_first"),
+        (&["--ld-preload=on"], "preload"),
+        (&["--sudo"], "gate"),
+        (&["--memory-budget=1T"], "gate"),
+    ] {
+        let machine = Machine::with_bucket()?;
+        let start = options.iter().fold(machine.run_as_root(), |start, option| start.arg(option));
+        let running = start.command(READ_BUCKET).spawn()?;
+        expect_way(&running, way)?;
+        expect_bucket(&machine, &running.wait()?)?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_program_has_the_state_and_the_end_that_it_has_alone() -> anyhow::Result<()> {
     let (bucket, hub) = (Machine::with_bucket()?, Machine::with_hub(&[])?);
     expect_same_state(&bucket.run(), &user::SETPRIV)?;
     fs::remove_dir_all(bucket.site.model_dir())?;
-    expect_same_state(&bucket.run_as_root(), &[])?;
+    expect_same_state(&bucket.run_with_agent(), &[])?;
     expect_same_state(&hub.run().option("--from", hub.site.origin().path()), &user::SETPRIV)?;
     hub.wait_until_idle()
 }
@@ -358,7 +378,7 @@ fn the_first_line_says_how_much_goes_where() -> anyhow::Result<()> {
     for (machine, start, folder) in [
         (&hub, hub.run().option("--from", "hf://org/name"), hub.model()),
         (&first, first.run(), first.site.model_dir()),
-        (&gated, gated.run_as_root(), gated.site.model_dir()),
+        (&gated, gated.run_with_agent(), gated.site.model_dir()),
     ] {
         let running = start.command(["sleep", "600"]).spawn()?;
         let line = running.wait_for(WAY_CHOSEN)?.line().to_owned();

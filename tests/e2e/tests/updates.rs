@@ -255,8 +255,6 @@ fn files_that_stay_from_an_earlier_version_are_named() -> anyhow::Result<()> {
         .option("--include", "*.json")
         .run()?
         .expect_event("excluded_file_outdated", &["-of-00002"])?;
-    fs::write(site.node.model_dir().join(SINGLE), "of another tool")?;
-    site.download().run()?.expect_event("other_file_kept", &[SINGLE])?;
     Ok(())
 }
 
@@ -448,18 +446,19 @@ fn a_half_uploaded_checkpoint_replaces_no_whole_one() -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_first_load_names_the_shards_that_are_absent() -> anyhow::Result<()> {
+fn a_first_load_with_absent_shards_is_refused() -> anyhow::Result<()> {
     let (mut site, whole, last) = (Site::new(Dialect::Oss)?, checkpoint("v1", 3), shard(3, 3));
-    site.upload(&without(&whole, &[&last]));
-    // The second download has nothing to fetch.
-    for start in [site.download(), site.download(), site.node.agent().arg("--exit-when-complete")] {
-        let ended = start.run()?;
-        ended.expect_status(MISSING)?;
-        ensure!(ended.log_text().contains(&last), "{}", ended.log_text());
+    for names in [&[&*last][..], &[&*last, INDEX]] {
+        site.upload(&without(&whole, names));
+        for start in [site.download(), site.run_as_user(), site.node.agent()] {
+            let ended = start.run()?;
+            ended.expect_status(MISSING)?;
+            ensure!(ended.log_text().contains("not a whole model"), "{}", ended.log_text());
+            site.expect(&Files::new())?;
+        }
     }
-    let ended = site.run_as_user().run()?;
-    ended.expect_status(exit::OK)?;
-    ended.expect_event("shards_missing", &[&last])?;
+
+    site.upload(&without(&whole, &[&last]));
     site.download().option("--exclude", INDEX).run()?.expect_status(exit::OK)?;
     // Neither shards that a pattern leaves out nor the index of another format are a fault.
     let mut whole = whole;
@@ -476,6 +475,42 @@ fn a_first_load_names_the_shards_that_are_absent() -> anyhow::Result<()> {
         .expect_status(exit::OK)?;
     site.expect(&without(&whole, &[&last]))?;
     wait_keeper_exit(&site.node)
+}
+
+#[test]
+fn a_half_written_checkpoint_beside_the_model_is_no_fault() -> anyhow::Result<()> {
+    let files = with(&checkpoint("v1", 2), &format!("checkpoint-5/{}", shard(1, 2)), "of the next step");
+    Site::with_download(&files)?.expect(&files)
+}
+
+#[test]
+fn a_start_replaces_no_file_that_a_program_uses() -> anyhow::Result<()> {
+    let (old, new) = (checkpoint("v1", 2), checkpoint("v2", 2));
+    let mut site = Site::with_download(&old)?;
+    let expect_refusal = |site: &Site| {
+        for start in [site.download(), site.run_as_user(), site.node.agent().arg("--exit-when-complete")] {
+            let ended = start.run()?;
+            ended.expect_status(exit::LOCAL)?;
+            ensure!(ended.log_text().contains("its own folder"), "{}", ended.log_text());
+        }
+        site.expect(&old)
+    };
+
+    // This program has no file open.
+    let run = site.agent().subcommand("run").wrapped_by(user::SETPRIV);
+    let first = run.command(["sh", "-c", "echo started; exec sleep 600"]).spawn()?;
+    first.output().wait_for("the program", TIMEOUT, |line| line.line() == "started")?;
+    site.upload(&new);
+    expect_refusal(&site)?;
+    first.terminate()?;
+
+    // ossc has not started this one.
+    let shard = fs::File::open(site.node.model_dir().join(shard(1, 2)))?;
+    expect_refusal(&site)?;
+    drop(shard);
+
+    site.download().run()?.expect_status(exit::OK)?;
+    site.expect(&new)
 }
 
 #[test]

@@ -236,7 +236,7 @@ pub struct Flags {
     #[arg(long)]
     pub keep_edited: bool,
 
-    /// Replace the loaded model even if the source is provably not a whole model
+    /// Load even if the source is provably not a whole model, or a running program uses the files
     #[arg(long)]
     pub force_update: bool,
 

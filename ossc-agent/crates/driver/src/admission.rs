@@ -4,8 +4,8 @@
 //! node may already have a copy of that model, which another pod's keys have loaded. So the CSI driver asks the store
 //! whether this volume's keys may read the model too.
 //!
-//! Each acceptance is remembered as a *grant* (module `grants`). Only during an outage of the store does the driver
-//! rely on a grant. The pod may then mount a copy that is already complete on this node.
+//! Each acceptance is remembered as a *grant* (module `grants`). The driver relies on a grant only while the store is
+//! down or the model is half uploaded. The pod may then mount a copy that is already complete on this node.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -91,24 +91,26 @@ impl Admission {
         let find_copy = |basis| {
             Ok(match basis {
                 Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
-                Basis::Outage => self.cached_version(inline, &source, pinned.as_ref()),
-                Basis::Current | Basis::Offline | Basis::Immutable | Basis::IncompleteSource => None,
+                Basis::Outage | Basis::IncompleteSource => {
+                    self.cached_version(inline, &source, pinned.as_ref())
+                }
+                Basis::Current | Basis::Offline | Basis::Immutable => None,
             })
         };
 
-        let rules = Rules { accepts_outage: true, ..Rules::default() };
+        let rules = Rules { accepts_outage: true, accepts_incomplete_source: true, ..Rules::default() };
         // This future completes when the store has sent nothing for too long.
         let silence = connected.silence();
         let Choice { version: content, basis, cause } =
             version::choose(&connected.config, rules, ask_store, silence, find_copy).await?;
         if let Some(error) = cause
-            && basis == Basis::Outage
+            && basis != Basis::Pinned
         {
             tracing::warn!(
                 event = "present_version_used",
                 from = url,
                 error = error_chain(&error),
-                "the store is not available; using the node's cached version"
+                "the store's version is not available; using the node's cached version"
             );
         }
 
@@ -158,7 +160,7 @@ impl Admission {
         match &listed {
             // `None`: a listing does not prove that the keys can read the files of any version.
             Ok(_) => self.grants.accept(&id, None),
-            Err(error) => self.revoke_unless_outage(&id, error),
+            Err(error) => self.revoke_if_refused(&id, error),
         }
         listed
     }
@@ -177,7 +179,7 @@ impl Admission {
         // Skip the requests if the grant says that these keys have already read the files of this version.
         let read_at = self.grants.files_read_at(id, &content.version);
         if read_at.is_none() {
-            connected.check_files(objects).await.inspect_err(|error| self.revoke_unless_outage(id, error))?;
+            connected.check_files(objects).await.inspect_err(|error| self.revoke_if_refused(id, error))?;
         }
 
         let read_at = read_at.unwrap_or_else(SystemTime::now);
@@ -185,8 +187,8 @@ impl Admission {
         Ok(())
     }
 
-    fn revoke_unless_outage(&self, id: &GrantId, error: &Error) {
-        if !error.is_outage() {
+    fn revoke_if_refused(&self, id: &GrantId, error: &Error) {
+        if !error.allows_copy() {
             self.grants.revoke(id);
         }
     }

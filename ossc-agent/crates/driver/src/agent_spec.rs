@@ -221,11 +221,15 @@ impl Connected {
         }
     }
 
-    /// Lists the source, and reads one byte of its largest file to check that the keys allow reading.
+    /// Lists the source, checks that it is a whole model, and reads one byte of its largest file to check that the keys
+    /// allow reading.
     ///
     /// Returns the content, and all other files. The caller can pass these unchecked files to `check_files`.
     pub(super) async fn list(&self) -> Result<(Content, Vec<Object>), Error> {
-        let mut objects = list_source(&self.config, &self.client, Preconnect::None).await?.objects;
+        let listing = list_source(&self.config, &self.client, Preconnect::None).await?;
+        ossc_load::update::check_first(&self.config, &self.client, &listing).await?;
+
+        let mut objects = listing.objects;
         let mut content = self.content(&objects);
         // If there is a single source and it has commits, record a URL that names the current commit. The agent then
         // downloads exactly the version that was listed.

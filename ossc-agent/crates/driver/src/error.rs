@@ -103,6 +103,11 @@ impl Error {
         }
     }
 
+    /// Whether the node's copy stands in for the source: the store cannot be reached, or has only a part of the model.
+    pub(super) fn allows_copy(&self) -> bool {
+        self.is_outage() || matches!(self, Self::Source(ossc_load::Error::IncompleteUpdate { .. }))
+    }
+
     /// Whether the store cannot be reached. A store that refuses a request has been reached, so that is not an
     /// outage. A shared directory that is not mounted yet does count as an outage.
     pub(super) fn is_outage(&self) -> bool {
@@ -141,6 +146,7 @@ pub(super) fn with_pod_remedies(text: &str) -> String {
         ("--ca-file", "the chart's volumes.caBundle"),
         ("--include", "`include`"),
         ("--exclude", "`exclude`"),
+        ("--force-update", "forceUpdate in the chart's defaults.config"),
         ("use another model directory", "change the chart's defaults.folder"),
         (", or AWS_PROFILE", " in the secret of nodePublishSecretRef"),
         (

@@ -144,7 +144,7 @@ impl Preloader {
 
     /// Acquires the copy of the version that was chosen earlier, or else of the newest version.
     ///
-    /// If the store is down or the node has no room, the node's cached copy is used instead.
+    /// If the store is down, the model is half uploaded or the node has no room, the node's cached copy is used instead.
     async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
@@ -176,7 +176,7 @@ impl Preloader {
             Err(error) => Err(error),
         };
         let lease = match (newest, cached) {
-            (Err(error), Some(content)) if error.is_outage() || matches!(error, Error::NoRoom { .. }) => {
+            (Err(error), Some(content)) if error.allows_copy() || matches!(error, Error::NoRoom { .. }) => {
                 tracing::warn!(
                     event = "present_version_used",
                     model = model.name,

@@ -35,21 +35,22 @@ pub enum Error {
          hint: {advice} (the files loaded so far are kept)"
     )]
     Missing { missing: usize, all: usize, files: String, advice: &'static str },
-    /// All listed files are loaded, but an index such as `model.safetensors.index.json` names weight files (shards)
-    /// that the source lacks.
+    /// The source is provably not a whole model, so it is not loaded. Callers must not fall back to another way of
+    /// loading.
     #[error(
         "{url} is not a whole model: {missing}; \
-         hint: start again when the upload has finished, or skip that file with --exclude (the files \
-         loaded so far are kept)"
+         hint: start again when the upload has finished, skip these files with --exclude, or load it anyway with \
+         --force-update"
     )]
-    MissingShards { url: String, missing: String },
-    /// The source is provably not a whole model, so it must not replace the loaded one. Callers must not fall back to
-    /// another way of loading.
+    IncompleteUpdate { url: String, missing: String },
+    /// The load would replace files that a running program uses.
     #[error(
-        "{url} is not a whole model: {missing}; the files in {} are unchanged; \
-         hint: start again when the upload has finished, or add --force-update to replace them anyway", model_dir.display()
+        "cannot load {url}: a running program uses the files that it would replace in {}; \
+         hint: stop that program first, use another directory, or put the URL itself into the command of \
+         `ossc-agent run`, which gives each version its own folder",
+        model_dir.display()
     )]
-    IncompleteUpdate { url: String, missing: String, model_dir: PathBuf },
+    VersionInUse { url: String, model_dir: PathBuf },
     /// The source has changed since a version of the model was chosen for the program.
     #[error("{url} changed during startup; hint: start again to load the new version")]
     VersionChanged { url: String },
@@ -61,7 +62,7 @@ pub enum Error {
     /// A running agent serves weights in the directory that differ from the source's weights.
     #[error(
         "another ossc-agent serves another model or an earlier version of {url} in {}; \
-         hint: stop that process first, or use a different --model-dir",
+         hint: stop that process first, use a different --model-dir, or put the URL itself into the command",
         model_dir.display()
     )]
     ServedVersionOutdated { url: String, model_dir: PathBuf },

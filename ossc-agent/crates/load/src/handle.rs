@@ -20,7 +20,6 @@ use crate::error::Result;
 use crate::medium::Medium;
 use crate::pending_files::PendingFiles;
 use crate::placement::Placement;
-use crate::shards::ShardCheck;
 use crate::trace::LoadTrace;
 use ossc_fetch::{Event, Fetcher, LoadProgress};
 use ossc_modeldir::ModelFiles;
@@ -46,8 +45,6 @@ pub struct Load {
     pub peers: Option<Peers>,
     /// The files that are still to be reported as complete or failed.
     pub pending: PendingFiles,
-    /// The check for missing shards, which the driver runs when every file is complete.
-    pub shards: ShardCheck,
     /// The client for listing the source again, before the new version replaces an earlier version for good. `None` if
     /// the load took its list of files from the records of an earlier load.
     pub source: Option<Client>,

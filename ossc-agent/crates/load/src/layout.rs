@@ -26,7 +26,7 @@ use crate::medium::Medium;
 use crate::pending_files::PendingFiles;
 use crate::placement::Placement;
 use crate::runtime::{TICK, on_thread};
-use crate::shards::{self, ShardCheck};
+use crate::shards;
 use crate::trace::LoadTrace;
 use crate::{bottlenecks, disk_copy, peer_bridge, update};
 use ossc_base::{BlockSize, ByteSize, Object, error_chain, millis};
@@ -88,7 +88,6 @@ pub(crate) async fn lay_out(
         usize::try_from(limit.saturating_sub(DESCRIPTORS_BESIDES_FILES) / 2).ok()
     };
 
-    let shards = ShardCheck::of(spec, destination, &listing);
     let options = match destination.open()? {
         None => options,
         // `open` returns a directory only for a hub's cache. Files are downloaded in this staging directory, and move
@@ -166,7 +165,6 @@ pub(crate) async fn lay_out(
         stand_in,
         stored: Arc::new(model),
         destination: destination.clone(),
-        shards,
         hub,
         has_descriptors,
         started,
@@ -182,7 +180,6 @@ pub(crate) struct Layout {
     /// The files that receive the bytes instead of `stored`, if the model is loaded into memory.
     stand_in: Option<ModelFiles>,
     destination: Destination,
-    shards: ShardCheck,
     hub: Option<HubFiles>,
     /// Whether the descriptor limit allows every file to stay open. Sharing blocks with peers requires open files.
     has_descriptors: bool,
@@ -239,7 +236,7 @@ impl Layout {
     }
 
     fn fetch(self, spec: &LoadSpec, client: Client, options: FetchOptions) -> Result<Load> {
-        let Self { stored, stand_in, destination, shards, hub, has_descriptors, started, layer_bytes } = self;
+        let Self { stored, stand_in, destination, hub, has_descriptors, started, layer_bytes } = self;
         // `model` is the set of files that receives the downloaded bytes: the files in memory if there are any, and
         // otherwise the same files as `stored`.
         let (model, medium) = match stand_in {
@@ -307,7 +304,6 @@ impl Layout {
             fetcher,
             peers,
             pending,
-            shards,
             event_sender,
             cancel_sender,
             events,

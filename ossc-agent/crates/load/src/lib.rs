@@ -41,7 +41,7 @@ mod rollback;
 mod runtime;
 pub mod seed;
 pub mod setback;
-pub mod shards;
+mod shards;
 mod start;
 mod target;
 mod trace;

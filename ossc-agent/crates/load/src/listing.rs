@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::other_users::has_earlier_weights;
 use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Location, is_weights};
+use ossc_modeldir::Location;
 use ossc_origin::{Client, LayerEntry, LayerIndexes, Observers};
 use ossc_spec::{LoadSpec, WaitMode};
 
@@ -61,8 +61,8 @@ impl Listing {
         Self { objects, is_recorded: true, ..Self::default() }
     }
 
-    /// Logs the totals of the listing, and the time since `started`. Warns if all weights were skipped automatically.
-    pub(crate) fn log(&self, spec: &LoadSpec, destination: &Destination, started: Instant) {
+    /// Logs the totals of the listing, and the time since `started`.
+    pub(crate) fn log(&self, destination: &Destination, started: Instant) {
         let (objects, bytes) = self.totals();
         tracing::info!(
             event = "objects_listed",
@@ -72,22 +72,6 @@ impl Listing {
             ms = millis(started.elapsed()),
             "objects listed"
         );
-
-        // With `spec.weights`, ossc selects the weight files that the program will read. Warn only if that selection
-        // has dropped the weights, and not an `--exclude` of the user.
-        let is_chosen_automatically =
-            spec.weights.is_some() && spec.sources.iter().all(|source| source.exclude.is_empty());
-        let has_weights =
-            |objects: &[Object]| objects.iter().any(|object| is_weights(&object.name, object.size));
-        let skips_all_weights = has_weights(&self.excluded) && !has_weights(&self.objects);
-        if is_chosen_automatically && self.hub.is_none() && skips_all_weights {
-            tracing::warn!(
-                event = "all_weights_skipped",
-                "all weights of {} are in folders that engines do not read; \
-                 hint: add such a folder to the URL, or use --include '*'",
-                spec.url()
-            );
-        }
     }
 
     /// Whether some objects are layers of an OCI image that must still be unpacked into the model's files (see
@@ -246,7 +230,7 @@ pub(crate) async fn select_missing(
 
     // A Kubernetes volume may want the model in a subfolder.
     if let Some(folder) = spec.volume.as_ref().and_then(|volume| volume.folder.as_ref()) {
-        for object in &mut listing.objects {
+        for object in listing.objects.iter_mut().chain(&mut listing.excluded) {
             object.name = format!("{folder}/{}", object.name);
         }
     }

@@ -16,7 +16,6 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use crate::error::Result;
@@ -28,10 +27,9 @@ use crate::update::{self, Comparison, Loader};
 use crate::{disk_copy, recorded};
 use ossc_base::{ByteRange, Object};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{MIN_ANONYMOUS_BYTES, VersionLock, all_files, has_placeholders, is_weights};
+use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders, is_weights};
 use ossc_spec::{Hub, LoadSpec, WaitMode};
 use ossc_sys::file::FreeSpace;
-use ossc_sys::lease;
 use ossc_sys::page_cache::cached_bytes;
 
 impl Plan<'_> {
@@ -128,16 +126,7 @@ impl Plan<'_> {
 
         let missing = recorded::missing_files(model_dir, self.listing.objects.clone()).unwrap_or_default();
         let has_room = FreeSpace::has_room(model_dir, space_needed(missing.iter().map(|object| object.size)));
-        if !has_room {
-            // The disk cannot hold both versions.
-            return false;
-        }
-
-        if self.spec().in_memory {
-            // The user asked for `--in-memory`. Overrule that only if a program is using the old version.
-            return VersionLock::is_any_in_use(model_dir) || has_open_weights(model_dir);
-        }
-        true
+        has_room && !self.spec().in_memory
     }
 
     /// Returns the names of the cold files to download into memory. This is either all of them or none.
@@ -243,23 +232,6 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
         Ok(Medium::Disk { .. }) => has_placeholders(&spec.files.model_dir),
         _ => true,
     }
-}
-
-/// Whether a program has weights of this directory open or mapped. This finds programs that ossc has not started.
-fn has_open_weights(model_dir: &Path) -> bool {
-    // The check below opens each file, which could block while another ossc process is downloading into this
-    // directory. In that case we cannot find out, and assume that the files are not in use.
-    if ossc_modeldir::UsageLock::is_held(model_dir) {
-        return false;
-    }
-
-    let is_open = |name: &String| {
-        let path = model_dir.join(name);
-        let is_file = path.symlink_metadata().is_ok_and(|file| file.is_file());
-        is_file && File::open(path).and_then(|file| lease::is_open_elsewhere(file.as_fd())).unwrap_or(false)
-    };
-    // With a size of 0, `is_weights` judges by the name alone.
-    all_files(model_dir).any(|name| is_weights(&name, 0) && is_open(&name))
 }
 
 /// Whether an object is eligible for memory. Small files are not, and the files of compressed image layers are always

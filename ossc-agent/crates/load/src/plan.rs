@@ -176,7 +176,13 @@ pub async fn plan_from<'a>(
         if arrived_listing.borrow().is_some() { pending().await } else { time }
     };
     let find_copy = |basis| match &*arrived_listing.borrow() {
-        Some(listed) => planner.find_copy(basis, &listed.excluded),
+        Some(listed) => planner.find_copy(basis, &listed.excluded).map(|copy| {
+            // A copy of the very listing that was refused is no whole model either.
+            let is_refused = |copy: &Candidate| {
+                basis == Basis::IncompleteSource && copy.listing.version() == version_of(&listed.objects)
+            };
+            copy.filter(|copy| !is_refused(copy))
+        }),
         None => planner.find_copy(basis, &[]),
     };
 
@@ -192,7 +198,7 @@ pub async fn plan_from<'a>(
 
     let plan = Plan { answer, ..planner.adopt(choice) };
     if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
-        plan.listing.log(spec, &plan.destination, started);
+        plan.listing.log(&plan.destination, started);
     }
     Ok(plan)
 }
@@ -434,7 +440,7 @@ impl<'a> Planner<'a> {
         Ok(Candidate { listing, destination, needs_rollback: false })
     }
 
-    /// Fails if the listed files must not replace the loaded model, because they are provably not a whole model.
+    /// Fails if the listed files are provably not a whole model, or would replace files that a program uses.
     async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
         let Candidate { listing, destination, .. } = &mut candidate;
         // `shared_dir` is the destination if other models may be in it too. That cannot happen in the user's cache,
@@ -452,7 +458,8 @@ impl<'a> Planner<'a> {
             }
             Purpose::Download(_) => Loader::Download,
             Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
-            Purpose::Agent(_) | Purpose::Join | Purpose::Cache(_) => Loader::Agent,
+            Purpose::Agent(_) => Loader::Agent,
+            Purpose::Join | Purpose::Cache(_) => Loader::Beside,
         };
         // Normally the update replaces the model in the destination. In the user's cache, it replaces the directories
         // of earlier versions instead, and the rest of this function checks each of those.
@@ -465,7 +472,11 @@ impl<'a> Planner<'a> {
         // would count them as present, but the engine cannot use weights in a subfolder as its model.
         let side_files: Vec<_> =
             listing.excluded.extract_if(.., |object| object.name.contains('/')).collect();
-        for earlier in cache.replaced() {
+        let replaced = cache.replaced();
+        if replaced.is_empty() {
+            update::check_first(self.spec, &self.client, listing).await?;
+        }
+        for earlier in replaced {
             update::check(self.spec, &Destination::Directory(earlier), &self.client, listing, loader).await?;
         }
         listing.excluded.extend(side_files);

@@ -4,27 +4,18 @@
 //! `model.safetensors.index.json`, lists the shards. Shards can be missing from the source, for example while an upload
 //! to a bucket is still running. Both the index and the numbers in the file names reveal such a *gap*.
 //!
-//! When the check runs depends on the download (the *load*):
-//! - An update replaces a working model, so the module `update` reads the indexes from the source beforehand.
-//! - A first load has no model to lose, so it starts at once. [`ShardCheck`] reads the indexes after they are
-//!   downloaded.
-//!
-//! `applies` lists the loads that are not checked at all.
+//! The module `update` looks for gaps before every load.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs;
-use std::path::PathBuf;
 
 use serde::Deserialize;
 
-use crate::destination::Destination;
-use crate::error::{Error, Result};
 use crate::listing::Listing;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_modeldir::{FileRole, ModelFiles, is_weights, series_of, split_folder};
+use ossc_modeldir::{is_weights, series_of, split_folder};
 use ossc_origin::summarize_names;
-use ossc_spec::{Hub, LoadSpec};
+use ossc_spec::LoadSpec;
 
 /// Size limit for an index. DeepSeek-V3's is 9 MB.
 pub(super) const MAX_INDEX_BYTES: u64 = 40 << 20;
@@ -48,127 +39,6 @@ pub(super) struct Gap {
     pub(super) has_other_weights: bool,
 }
 
-/// The indexes of a load, and the files that they may name.
-#[derive(Debug, Default)]
-pub struct ShardCheck {
-    url: String,
-    model_dir: PathBuf,
-    indexes: Vec<String>,
-    /// The files that the load downloads.
-    listed: Names,
-    /// All files of the source, including those that `--include` or `--exclude` leave out of the load.
-    names: Names,
-    /// Whether a missing shard causes only a warning. This is set for a hub, because the hub's own client also
-    /// downloads a commit with missing shards without an error.
-    only_warns: bool,
-}
-
-impl ShardCheck {
-    /// Prepares the check for a load. If the load cannot or need not be checked, the result is empty and always passes.
-    pub(super) fn of(spec: &LoadSpec, destination: &Destination, listing: &Listing) -> Self {
-        if !applies(spec, listing) || names_objects(spec, listing) {
-            return Self::default();
-        }
-
-        let name = |object: &Object| object.name.clone();
-        Self {
-            url: spec.urls(),
-            model_dir: destination.visible_dir(listing.hub.as_ref()),
-            only_warns: listing.hub.is_some(),
-            indexes: listing.all_objects().filter(|object| is_index(object)).map(name).collect(),
-            listed: listing.all_objects().filter(is_uploaded).map(name).collect(),
-            names: listing.all_objects().chain(&listing.excluded).filter(is_uploaded).map(name).collect(),
-        }
-    }
-
-    /// Fails if an index of the complete load names a shard that is neither in the source nor in the directory.
-    ///
-    /// If numbered shards are missing that no index names, the function only warns.
-    ///
-    /// If `model` is given, the indexes are read through its open descriptors. ossc may block a process that opens a
-    /// file of a running load by its path, but never blocks these descriptors.
-    pub fn run(&self, model: Option<&ModelFiles>) -> Result<()> {
-        let mut indexed = Names::new();
-        let mut names = self.names.clone();
-
-        for index in &self.indexes {
-            let Some(bytes) = self.read_index(model, index) else { continue };
-            let is_on_disk = |shard: &&String| {
-                self.model_dir.join(shard).metadata().is_ok_and(|metadata| metadata.len() > 0)
-            };
-            let shards = shards_of(index, &bytes);
-            names.extend(shards.iter().filter(is_on_disk).cloned());
-            indexed.extend(shards);
-
-            self.warn_of_foreign_unsplit_file(index);
-            match find_gap(index, &bytes, &names) {
-                Some(Gap { description, has_other_weights: true }) => tracing::warn!(
-                    event = "index_without_shards",
-                    "{description}; the folder has other weights, so the model counts as whole"
-                ),
-                Some(gap) => {
-                    let error = Error::MissingShards { url: self.url.clone(), missing: gap.description };
-                    if !self.only_warns {
-                        return Err(error);
-                    }
-                    tracing::warn!(event = "shards_missing", "{error}");
-                }
-                None => {}
-            }
-        }
-
-        if let Some(missing) = find_numbering_gap(self.listed.iter(), &self.names, &indexed) {
-            tracing::warn!(
-                event = "shards_missing",
-                "{}",
-                Error::MissingShards { url: self.url.clone(), missing }
-            );
-        }
-        Ok(())
-    }
-
-    fn read_index(&self, model: Option<&ModelFiles>, name: &str) -> Option<Vec<u8>> {
-        let Some(file) = model.and_then(|model| model.find(name)) else {
-            return fs::read(self.model_dir.join(name)).ok();
-        };
-
-        let mut bytes = vec![0; usize::try_from(file.size()).ok()?];
-        file.read_at(0, &mut bytes).ok()?;
-        Some(bytes)
-    }
-
-    /// Warns if an unsplit file from elsewhere would be loaded instead of the shards of `index`.
-    ///
-    /// For example, transformers prefers `model.safetensors` to `model.safetensors.index.json`. Such a file may be left
-    /// in the directory from an earlier model.
-    fn warn_of_foreign_unsplit_file(&self, index: &str) {
-        if let Some(single) = index.strip_suffix(".index.json")
-            && !self.names.contains(single)
-            && self.model_dir.join(single).exists()
-        {
-            tracing::warn!(
-                event = "other_file_kept",
-                file = single,
-                "file is not from this source, and transformers reads it instead of the shards; \
-                 hint: remove it if it is outdated"
-            );
-        }
-    }
-}
-
-/// Whether a load must check that the source has a whole model.
-///
-/// The check is needed only if the load itself chooses the model's version. The choice is made elsewhere in three
-/// cases:
-/// - The program's own client library asks Hugging Face for the newest commit.
-/// - The load fills a Kubernetes volume, whose version ossc's CSI driver has chosen.
-/// - The list of files comes from the records of an earlier load.
-pub(super) fn applies(spec: &LoadSpec, listing: &Listing) -> bool {
-    let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
-    let is_decided_by_client = has_commits && spec.hub_client().is_online();
-    !is_decided_by_client && spec.volume.is_none() && !listing.is_recorded
-}
-
 /// Whether the user's URLs name single files rather than folders.
 ///
 /// The listing then omits the other files of the folder, so it cannot show whether shards are missing.
@@ -188,10 +58,6 @@ fn is_named_like_weights(name: &str) -> bool {
     // With its real size, any large file would count as weights.
     let size = 0;
     is_weights(name, size)
-}
-
-fn is_index(object: &Object) -> bool {
-    FileRole::of(&object.name) == FileRole::Index && object.size <= MAX_INDEX_BYTES
 }
 
 /// Returns the paths of the shards that an index names. `index` is the path of the index, and `bytes` are its contents.

@@ -1,10 +1,10 @@
-//! Compares a listing with the loaded version, before a load changes anything.
+//! Checks a listing before a load changes anything.
 //!
 //! A listing names the objects that the source has. An upload to a bucket is not atomic, so a listing may show a model
-//! that is only half uploaded. Loading such a listing would replace a whole model with a broken one. This module
-//! collects the facts from the destination and the source. The submodule `rules` then decides whether the update may
-//! proceed.
+//! that is only half uploaded. This module collects the facts from the destination and the source. The submodule `rules`
+//! then decides whether the source is a whole model, and `in_use` whether a running program needs the loaded one.
 
+mod in_use;
 mod rules;
 mod truncated;
 
@@ -26,7 +26,7 @@ use ossc_base::text::escape_control;
 use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of};
 use ossc_origin::Client;
-use ossc_spec::LoadSpec;
+use ossc_spec::{Hub, LoadSpec};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::small_file;
 
@@ -48,11 +48,14 @@ pub(crate) enum Loader {
     Download,
     /// An agent, which removes all loaded files that its listing lacks, except for the files of other models.
     Agent,
+    /// A load that leaves the compared files in place, because its version has a directory of its own.
+    Beside,
     /// An agent that continues an unfinished load. The listing is compared only with the version from before that load.
     Takeover,
 }
 
 /// The differences between a listing and the loaded version, and the location of the loaded files.
+#[derive(Default)]
 pub(super) struct Comparison {
     /// The facts from which the module `rules` decides.
     update: Update,
@@ -67,6 +70,8 @@ pub(super) struct Comparison {
     /// Loaded shards that the user's patterns exclude, although the load replaces other shards of the same checkpoint.
     /// These shards must be removed, so that two versions are not mixed.
     pub(super) stale_shards: Vec<String>,
+    /// The loaded files that came from another URL.
+    from_other_urls: HashSet<String>,
 }
 
 impl Comparison {
@@ -80,28 +85,59 @@ impl Comparison {
         if self.update.has_weights() { self.update.fetched.into_iter().collect() } else { BTreeSet::new() }
     }
 
+    /// Fails if the source provably lacks a part of its model. `model_dir` may have files that need no request.
+    async fn check_whole(
+        &mut self,
+        spec: &LoadSpec,
+        client: &Client,
+        listing: &Listing,
+        model_dir: &Path,
+    ) -> Result<()> {
+        if spec.force_update {
+            return Ok(());
+        }
+
+        self.read_contents(client, listing, model_dir).await?;
+        self.read_predecessors();
+        if let Some(fault) = self.update.find_fault() {
+            return Err(refusal(spec, &fault));
+        }
+
+        // A directory, such as a network share, lists a file while it is still being written, and its headers are cheap
+        // to read. A store lists only finished uploads, so a request is spent only on a file whose size an update
+        // changes: a retrained file normally keeps its size.
+        let has_directory_source = spec.sources.iter().any(|source| source.path().is_some());
+        let replaces_weights = self.update.has_weights() && self.update.is_replacement();
+        let model = self.update.model_depth();
+        let is_suspect = |object: &&Object| {
+            let is_resized = replaces_weights && self.update.loaded.get(&object.name) != Some(&object.size);
+            model.contains(&object.name) && (has_directory_source || is_resized)
+        };
+
+        match truncated::find(client, model_dir, listing.objects.iter().filter(is_suspect)).await {
+            Some(fault) => Err(refusal(spec, &fault)),
+            None => Ok(()),
+        }
+    }
+
     /// Reads the listed files whose contents may prove that the source is not a whole model.
     ///
     /// An index file names the shards of a model, so it reveals a missing shard. A weights file with the size of a Git
     /// LFS pointer may be such a pointer instead of real weights.
     async fn read_contents(&mut self, client: &Client, listing: &Listing, model_dir: &Path) -> Result<()> {
-        let is_replacement = self.update.is_replacement();
+        let model = self.update.model_depth();
         let is_needed = |object: &&Object| {
-            let is_fetched = self.update.fetched.contains(&object.name);
             if is_any_index(&object.name) {
-                let is_affected = is_fetched || is_replacement;
                 // If the URLs name single objects, the listing is not expected to contain the index's shards.
-                return is_affected && !self.update.names_objects && object.size <= shards::MAX_INDEX_BYTES;
+                return !self.update.names_objects && object.size <= shards::MAX_INDEX_BYTES;
             }
             // With a size of 0, `is_weights` judges by the name alone.
-            is_fetched
-                && is_replacement
-                && POINTER_BYTES.contains(&object.size)
-                && is_weights(&object.name, 0)
+            POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0)
         };
 
         let reads: Vec<_> = listing
             .all_objects()
+            .filter(|object| model.contains(&object.name))
             .filter(is_needed)
             .map(|object| self.read_listed(client, object, model_dir))
             .collect();
@@ -154,9 +190,23 @@ impl Comparison {
     }
 }
 
-/// Fails with [`Error::IncompleteUpdate`] if the load would change a model, and the source provably lacks a part.
-///
-/// If the source is a directory, such as a network share, a truncated file also fails a first load.
+/// Fails with [`Error::IncompleteUpdate`] if the source provably lacks a part of a model of which nothing is loaded yet.
+pub async fn check_first(spec: &LoadSpec, client: &Client, listing: &Listing) -> Result<()> {
+    if !needs_check(spec, listing) {
+        return Ok(());
+    }
+
+    let model_dir = &spec.files.model_dir;
+    let mut comparison = Comparison {
+        update: listed_update(spec, listing),
+        directory: model_dir.clone(),
+        ..Comparison::default()
+    };
+    comparison.check_whole(spec, client, listing, model_dir).await
+}
+
+/// Fails with [`Error::IncompleteUpdate`] if the source provably lacks a part of its model, and with
+/// [`Error::VersionInUse`] if the load would replace files that a program uses.
 pub(crate) async fn check(
     spec: &LoadSpec,
     destination: &Destination,
@@ -164,56 +214,34 @@ pub(crate) async fn check(
     listing: &Listing,
     loader: Loader,
 ) -> Result<()> {
-    // The files inside image layers are not known yet. The load checks again after it has unpacked them.
-    if listing.has_layers() {
+    if !needs_check(spec, listing) {
         return Ok(());
     }
 
-    // A source directory, such as a network share, lists a file while it is still being written. The file's header
-    // reveals whether the file is truncated. Reading headers from a directory is cheap, so check them even for a first
-    // load.
-    let has_directory_source = spec.sources.iter().any(|source| source.path().is_some());
-    if has_directory_source
-        && !spec.force_update
-        && let Some(fault) = truncated::find(client, destination.model_dir(), listing.objects.iter()).await
+    // The loaded version is in the model directory, or else in its disk copy.
+    let model_dir = destination.model_dir();
+    let mut comparison = compare(spec, model_dir, listing, loader);
+    if !comparison.update.has_weights()
+        && let Some(copy_dir) = recorded::copy_dir(spec, destination)
     {
-        return Err(refusal(spec, &fault, destination.model_dir()));
+        comparison = compare(spec, copy_dir, listing, loader);
     }
-
-    // Nothing needs checking if the load leaves a hub's cached version in place. Nor does it if somebody else, such as
-    // the program's hub client, chooses the version (see `shards::applies`).
-    let keeps_cached_version = || listing.hub.is_some() && !replaces_commit(spec, listing);
-    if !shards::applies(spec, listing) || keeps_cached_version() {
-        return Ok(());
+    // The load of another commit or of further files leaves a hub's cached version as it is.
+    if listing.hub.is_some() && !replaces_commit(spec, listing) {
+        comparison.update.loaded.clear();
     }
-    // The loaded version is in the model directory or else in its disk copy. Use the first of them that has weights.
-    let directories = [Some(destination.model_dir()), recorded::copy_dir(spec, destination)];
-    let mut comparisons = directories.into_iter().flatten().map(|dir| compare(spec, dir, listing, loader));
-    let Some(mut comparison) = comparisons.find(|comparison| comparison.update.has_weights()) else {
-        return Ok(());
-    };
-
-    comparison.read_contents(client, listing, destination.model_dir()).await?;
-    comparison.read_predecessors();
-
-    let Comparison { update, directory, outdated, .. } = comparison;
-    let is_replacement = update.is_replacement();
-    if !spec.force_update {
-        let mut fault = update.find_fault();
-        if fault.is_none() && is_replacement && !has_directory_source {
-            // Look for truncated files only among the files whose size has changed. A retrained file normally has the
-            // same size as the loaded file, and is then not truncated. Checking it would waste a request.
-            let resized =
-                listing.objects.iter().filter(|object| update.loaded.get(&object.name) != Some(&object.size));
-            fault = truncated::find(client, destination.model_dir(), resized).await;
-        }
-        if let Some(fault) = fault {
-            return Err(refusal(spec, &fault, &directory));
-        }
-    }
+    comparison.check_whole(spec, client, listing, model_dir).await?;
 
     // The remaining checks concern only a replacement of files in a plain directory.
-    if !is_replacement || listing.hub.is_some() {
+    if !comparison.update.is_replacement() || listing.hub.is_some() {
+        return Ok(());
+    }
+    if let Loader::Download | Loader::Agent = loader {
+        in_use::check_before_load(spec, &comparison)?;
+    }
+
+    let Comparison { update, directory, outdated, .. } = comparison;
+    if !update.has_weights() {
         return Ok(());
     }
 
@@ -240,12 +268,32 @@ pub(crate) async fn check(
     Ok(())
 }
 
+/// Whether a listing is checked now. Otherwise that happens at another time, or is left to the program.
+fn needs_check(spec: &LoadSpec, listing: &Listing) -> bool {
+    // Whoever pins a version has checked it, except for the files in image layers. Those are known only after the load
+    // has unpacked them.
+    let is_checked = spec.version.is_some() && !listing.objects.iter().any(Object::is_unpacked);
+    chooses_version(spec, listing) && !is_checked && !listing.has_layers()
+}
+
+/// Whether this listing decides which version programs get.
+///
+/// It does not if it comes from the records of an earlier load, or if the program's own client asks Hugging Face for the
+/// newest commit. That program gets the same files as it would without ossc.
+fn chooses_version(spec: &LoadSpec, listing: &Listing) -> bool {
+    let has_commits = listing.hub.as_ref().is_some_and(|hub| hub.cache.hub == Hub::HuggingFace);
+    let is_decided_by_client = has_commits && spec.hub_client().is_online();
+    !is_decided_by_client && !listing.is_recorded
+}
+
 /// Lists the source again before the old version is removed.
 ///
 /// Fails if weights, an index or a configuration have changed since the first listing. An upload was then in progress,
 /// and the first listing may have shown a mixture of two versions: new files that were already uploaded, and old files
-/// that the upload had not reached yet.
+/// that the upload had not reached yet. Also fails if a program has started on the old version meanwhile.
 pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &ModelFiles) -> Result<()> {
+    in_use::check_before_switch(spec, model)?;
+
     // A hub lists one commit, which cannot be a mixture of versions.
     if spec.force_update || spec.sources.iter().all(|source| source.is_hub()) {
         return Ok(());
@@ -262,9 +310,7 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
     // Only these files can be old files that the upload had not reached yet.
     let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
     match files.map(|file| file.object()).find(is_changed) {
-        Some(object) => {
-            Err(refusal(spec, &format!("{} has changed during the update", object.name), model.model_dir()))
-        }
+        Some(object) => Err(refusal(spec, &format!("{} has changed during the update", object.name))),
         None => Ok(()),
     }
 }
@@ -297,36 +343,35 @@ pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
     spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
 }
 
-/// Builds the error that refuses an update of `directory`. `cause` says what is wrong with the source.
-fn refusal(spec: &LoadSpec, cause: &str, directory: &Path) -> Error {
-    Error::IncompleteUpdate {
-        url: spec.urls(),
-        missing: escape_control(cause),
-        model_dir: directory.to_owned(),
-    }
+/// Builds the error that refuses a listing. `cause` says what is wrong with the source.
+fn refusal(spec: &LoadSpec, cause: &str) -> Error {
+    Error::IncompleteUpdate { url: spec.urls(), missing: escape_control(cause) }
 }
 
 /// Whether the load changes the version that programs find in the cache of a hub.
 pub(super) fn replaces_commit(spec: &LoadSpec, listing: &Listing) -> bool {
-    shards::applies(spec, listing)
+    chooses_version(spec, listing)
         && listing.hub.as_ref().is_some_and(|hub| hub.replaces_version(&listing.objects, &listing.excluded))
 }
 
 /// Collects the facts about what the listing changes in `model_dir`, or in the cache of its hub.
 pub(super) fn compare(spec: &LoadSpec, model_dir: &Path, listing: &Listing, loader: Loader) -> Comparison {
-    let name_and_size = |object: &Object| (object.name.clone(), object.size);
-    let update = Update {
-        listed: listing.all_objects().filter(shards::is_uploaded).map(name_and_size).collect(),
-        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name_and_size).collect(),
-        // Start with all files. The comparison below removes the files that are already loaded.
-        fetched: listing.all_objects().map(|object| object.name.clone()).collect(),
-        names_objects: shards::names_objects(spec, listing),
-        ..Update::default()
-    };
-
+    let update = listed_update(spec, listing);
     match &listing.hub {
         Some(hub) => compare_with_cache(update, hub, loader),
         None => compare_with_directory(update, spec, model_dir, listing, loader),
+    }
+}
+
+/// The facts about a listing, as if nothing were loaded yet.
+fn listed_update(spec: &LoadSpec, listing: &Listing) -> Update {
+    let name_and_size = |object: &Object| (object.name.clone(), object.size);
+    Update {
+        listed: listing.all_objects().filter(shards::is_uploaded).map(name_and_size).collect(),
+        excluded: listing.excluded.iter().filter(shards::is_uploaded).map(name_and_size).collect(),
+        fetched: listing.all_objects().map(|object| object.name.clone()).collect(),
+        names_objects: shards::names_objects(spec, listing),
+        ..Update::default()
     }
 }
 
@@ -351,14 +396,7 @@ fn compare_with_cache(mut update: Update, hub: &HubFiles, loader: Loader) -> Com
     let intact: HashMap<_, _> = hub.downloaded.iter().map(with_path).collect();
     update.fetched.retain(|name| !intact.contains_key(name));
 
-    Comparison {
-        update,
-        directory: hub.cache.folder.clone(),
-        snapshot,
-        intact,
-        outdated: Vec::new(),
-        stale_shards: Vec::new(),
-    }
+    Comparison { update, directory: hub.cache.folder.clone(), snapshot, intact, ..Comparison::default() }
 }
 
 /// Completes `update` with the files that earlier loads recorded in `model_dir`.
@@ -380,7 +418,12 @@ fn compare_with_directory(
 
     let mut intact = HashMap::new();
     let mut outdated = Vec::new();
-    for LoadedFile { object, is_intact, is_in_scope, is_other_model, .. } in loaded {
+    let mut from_other_urls = HashSet::new();
+    for LoadedFile { object, is_intact, is_in_scope, is_other_model, is_superseded, .. } in loaded {
+        if is_superseded || !is_in_scope {
+            from_other_urls.insert(object.name.clone());
+        }
+
         // The successor is the source's object of the same name.
         let successor = listed.get(&object.name);
         // The file is excluded if the source still has it under the same key, but the user's patterns leave it out.
@@ -418,7 +461,15 @@ fn compare_with_directory(
         update.kept.remove(name);
     }
 
-    Comparison { update, directory: model_dir.to_owned(), snapshot: None, intact, outdated, stale_shards }
+    Comparison {
+        update,
+        directory: model_dir.to_owned(),
+        snapshot: None,
+        intact,
+        outdated,
+        stale_shards,
+        from_other_urls,
+    }
 }
 
 /// Whether a load of these objects replaces no version that programs could use.

@@ -103,6 +103,7 @@ pub use placeholder::{
 pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
+pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};

@@ -162,7 +162,8 @@ fn may_be_model(object: &Object) -> bool {
 }
 
 /// Whether a file is only for people, such as `README.md` or `LICENSE`, so that no engine reads it.
-fn is_documentation(name: &str) -> bool {
+#[must_use]
+pub fn is_documentation(name: &str) -> bool {
     let (_, file_name) = split_folder(name);
     matches!(extension_of(name), "md" | "gitattributes") || file_name.starts_with("LICENSE")
 }

@@ -49,8 +49,7 @@ pub struct LoadSpec {
     ///
     /// A version is a hash of the list of files (`ossc_base::version_of`).
     pub version: Option<String>,
-    /// Set if the load fills a volume of the CSI driver. The driver has chosen the files, so the load does not check
-    /// that they form a whole model.
+    /// Set if the load fills a volume of the CSI driver.
     pub volume: Option<VolumeLayout>,
     /// The model directories that hold other versions from the same source. The load copies identical files from these
     /// directories, and does not fetch them.
@@ -61,7 +60,7 @@ pub struct LoadSpec {
     /// Whether to keep a file that was edited after it was loaded, provided that its object in the bucket has not
     /// changed. Without this setting, the edited file is renamed to make way for the original.
     pub keep_edited: bool,
-    /// Whether to replace a loaded model even if the source does not seem to hold a whole model.
+    /// Whether to load even a source that is provably not a whole model, and to replace files that a program uses.
     pub force_update: bool,
     /// Keep the model in memory.
     ///

@@ -100,14 +100,6 @@ impl AgentLoop<'_> {
         self.complete_at = Some(Instant::now());
         self.confirm_if_stored();
 
-        // Large weights are split into several files, the shards. The source itself may lack some of them.
-        self.missing_shards = self.load.shards.run(Some(&self.load.model)).err().map(Into::into);
-        if let Some(error) = &self.missing_shards
-            && !self.exits_when_complete()
-        {
-            tracing::warn!(event = "shards_missing", "{error}");
-        }
-
         let progress = self.progress();
         self.reporter.update(&progress);
         self.reporter.finish();

@@ -21,7 +21,7 @@ use crate::run::caller::Caller;
 use crate::run::program::Variables;
 use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_VERSION};
 use ossc_base::error_chain;
-use ossc_config::{Config, Environment, Flags, Log, Subcommand};
+use ossc_config::{Config, Environment, Error, Flags, Log, Subcommand};
 use ossc_preload::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached, tree};
 use ossc_sys::unix_socket;
 
@@ -74,12 +74,12 @@ impl Settings {
             env::var_os("CONNECTOR_CONFIG_PATH").filter(|path| !path.is_empty()).map(PathBuf::from);
         let mut settings = Self { program, command, config_file, adopted: HashMap::new(), config: None };
 
-        // A Kubernetes manifest for the Connector may name a file that is absent, or readable only by another user. If
-        // the settings cannot be read with the file, try again without it.
+        // A Kubernetes manifest for the Connector may name a file that is absent, or readable only by another user. Such a
+        // file is left out. A mistake in a readable file is an error, because the file may protect the user.
         let mut file_error = None;
         match settings.resolve(settings.config_file.clone()) {
             Ok(config) => settings.config = Some(config),
-            Err(error) if settings.config_file.is_some() => {
+            Err(error @ (Error::Read { .. } | Error::Untrusted { .. })) if settings.config_file.is_some() => {
                 settings.config = settings.resolve(None).ok();
                 file_error = Some(error);
             }

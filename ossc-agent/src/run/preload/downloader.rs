@@ -75,7 +75,7 @@ pub(crate) fn run(
             return tell_launcher(config, result);
         }
         max_wait = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
-        log_end(result)
+        result.map(|download| log_completion(&download))
     });
 
     if let Err(error) = result {
@@ -184,34 +184,21 @@ fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(),
         Ok(_) => Report::Declined(UPDATE.to_owned()),
         // A hub's client may be able to download the model by itself. The launcher decides whether to let it try.
         Err(error) if config.hub_cache.is_some() => Report::Declined(error_chain(&error)),
-        // The source has failed, or the model does not fit. Another way to start the program would not help.
+        // The source has failed, or the model has no place. Another way to start the program would not help.
         Err(
             error @ Error::Load(
                 LoadError::Origin(_)
+                | LoadError::IncompleteUpdate { .. }
+                | LoadError::VersionInUse { .. }
                 | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })
                 | LoadError::NotEnoughMemory { .. }
                 | LoadError::TmpfsBeyondLimit { .. },
             ),
         ) => return Err(error),
-        // The update was refused because the new version is incomplete. The launcher reports that to the user.
-        Err(Error::Load(LoadError::IncompleteUpdate { .. })) => Report::Declined(UPDATE.to_owned()),
         Err(error) => Report::Declined(error_chain(&error)),
     };
 
     report.send();
-    Ok(())
-}
-
-/// Logs the end of a download whose program has started.
-fn log_end(result: Result<Download, Error>) -> Result<(), Error> {
-    match result {
-        Ok(download) => log_completion(&download),
-        // This is only a warning, because the program itself fails if it needs a missing shard.
-        Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
-            tracing::warn!(event = "shards_missing", "{error}");
-        }
-        Err(error) => return Err(error),
-    }
     Ok(())
 }
 

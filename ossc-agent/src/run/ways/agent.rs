@@ -47,6 +47,7 @@ fn stops_any_load(error: &Error) -> bool {
                 | LoadError::ModelDir(ossc_modeldir::Error::NoSpace { .. })
                 | LoadError::ListingTimeout { .. }
                 | LoadError::IncompleteUpdate { .. }
+                | LoadError::VersionInUse { .. }
         )
     )
 }

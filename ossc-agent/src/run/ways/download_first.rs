@@ -88,10 +88,6 @@ async fn download_or_join(
             served_version::compare(config, &observer.objects, /* excluded */ &[])?;
             FirstLine::OtherLoad.log(config);
         }
-        // The source lacks some files (shards) of the weights. Only warn: the program fails by itself if it needs them.
-        Err(Error::Load(error @ LoadError::MissingShards { .. })) => {
-            tracing::warn!(event = "shards_missing", "{error}");
-        }
         Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {
             wait_for_other_load(config).await?;
             return Ok(Attempt::Unavailable(BUSY.to_owned()));

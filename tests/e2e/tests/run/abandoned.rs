@@ -69,7 +69,7 @@ fn no_program_starts_on_the_holes_of_an_abandoned_load() -> anyhow::Result<()> {
         refused.expect_status(exit::LOCAL)?;
         ensure!(refused.output.is_empty() && refused.log_text().contains("--sudo"), "{}", refused.log_text());
     }
-    expect_bucket(&machine, &machine.run_as_root().command(READ_BUCKET).run()?)
+    expect_bucket(&machine, &machine.run_with_agent().command(READ_BUCKET).run()?)
 }
 
 #[test]

@@ -9,9 +9,8 @@ use e2e::eventually::eventually;
 use e2e::{python, user};
 use oss_server::{Entry, Object};
 
-use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WITH_AGENT, wait_for_end_of_load};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, wait_for_end_of_load};
 use super::partial_files::idle_log;
-use super::sudo::run_as_sudoer;
 use crate::MIB;
 
 /// Runs a script when the load has ended.
@@ -84,7 +83,7 @@ fn end_before_load(machine: &Machine, start: AgentCommand, script: &str) -> anyh
 
 #[test]
 fn the_tools_of_the_hub_see_and_prune_what_an_incomplete_load_leaves_slow() -> anyhow::Result<()> {
-    for (is_pinned, has_agent) in [(false, false), (true, true)] {
+    for is_pinned in [false, true] {
         let machine = Machine::with_hub(&[])?;
         for (seed, name) in (1..).zip(SHARDS) {
             machine.put_object(name, Object::synthetic(seed, 8 * MIB));
@@ -101,8 +100,7 @@ fn the_tools_of_the_hub_see_and_prune_what_an_incomplete_load_leaves_slow() -> a
         } else {
             ("hf://org/name".to_owned(), "hf download org/name config.json")
         };
-        let start = if has_agent { run_as_sudoer(&machine)?.arg(WITH_AGENT) } else { machine.run() };
-        let start = start.option("--from", from).option("--block-size", "1M");
+        let start = machine.run().option("--from", from).option("--block-size", "1M");
         end_before_load(&machine, start.clone(), script)?;
         expect_seen_by_tools(&machine)?;
         let named = shell("find .cache/*/hub/*/snapshots -path '*/snapshots/[!.]*' -printf '%f\\n'")?;
@@ -130,16 +128,15 @@ fn the_tools_of_the_hub_see_and_prune_what_an_incomplete_load_leaves_slow() -> a
 
 #[test]
 fn weights_that_a_program_has_not_used_stay_where_the_tools_of_the_hub_see_them_slow() -> anyhow::Result<()> {
-    for (file, has_agent) in [(SHARDS[0], false), ("config.json", false), ("config.json", true)] {
+    for file in [SHARDS[0], "config.json"] {
         let machine = Machine::with_hub(&[])?;
         for (seed, name) in (1..).zip(SHARDS) {
             machine.put_object(name, Object::synthetic(seed, 20 * MIB));
         }
-        let start = if has_agent { run_as_sudoer(&machine)?.arg(WITH_AGENT) } else { machine.run() };
-        let start = start.option("--from", machine.site.origin().path());
+        let start = machine.run().option("--from", machine.site.origin().path());
         run_after_load(&machine, start.clone(), &format!("hf download org/name {file}"))?;
         let listed = String::from_utf8(machine.alone(&["hf", "cache", "ls"])?.stdout)?;
-        ensure!(listed.contains("41.9M"), "{file}, agent {has_agent}: {listed}");
+        ensure!(listed.contains("41.9M"), "{file}: {listed}");
         idle_log(&machine)?.clear();
         run_after_load(&machine, start, "vllm serve org/name")?;
         let sent = machine.sent_weights(&[true, false]);

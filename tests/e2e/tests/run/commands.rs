@@ -79,7 +79,7 @@ fn each_model_of_the_command_goes_into_the_cache_slow() -> anyhow::Result<()> {
         let machine = with_programs(&["vllm", "application"])?;
         let (go, start) = (
             machine.site.scratch_dir().join("go"),
-            if is_root { machine.run_as_root() } else { machine.run() },
+            if is_root { machine.run_with_agent() } else { machine.run() },
         );
         let start = options.iter().fold(start, |start, word| start.arg(word));
         let running = start.env("WAIT_FOR", &go).command(words).spawn()?;
@@ -149,6 +149,6 @@ fn the_model_of_an_engine_behind_gosu_goes_into_its_cache() -> anyhow::Result<()
     let cache = machine.home().join("weights");
 
     let command = ["gosu", "nobody", "vllm", "serve", "org/name"];
-    let start = machine.run_as_root().env("HF_HUB_CACHE", &cache).command(command);
+    let start = machine.run_with_agent().env("HF_HUB_CACHE", &cache).command(command);
     expect_load(&machine, start, &cache)
 }

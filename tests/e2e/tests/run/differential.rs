@@ -26,7 +26,7 @@ use super::cache_contents::expect_seen_by_tools;
 use super::engines::{self, Engine};
 use super::lifetime::BLOCK_BYTES;
 use super::llama;
-use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_AGENT, WITH_GATE, wait_for_end_of_load};
+use super::machine::{Client, Machine, SHARDS, WEIGHT_BYTES, WITH_GATE, wait_for_end_of_load};
 use super::partial_files::idle_log;
 use super::sudo::run_as_sudoer;
 use crate::recovery::crash_storm::{SEED_VARIABLE, env_number};
@@ -110,8 +110,7 @@ fn wait_until_ready(running: &Agent, go: &Path) -> anyhow::Result<()> {
 /// Starts the program with `run`, and waits for all processes. Also returns when the hub began to send weights.
 fn start_with_run(machine: &Machine, case: Case) -> anyhow::Result<(AgentOutput, Instant)> {
     let (faults, go) = (machine.site.origin().server().faults(), machine.home().join("go"));
-    let setting = if case.client == Client::NewestWithXet { WITH_GATE } else { WITH_AGENT };
-    let start = if case.has_gate { run_as_sudoer(machine)?.arg(setting) } else { machine.run() };
+    let start = if case.has_gate { run_as_sudoer(machine)?.arg(WITH_GATE) } else { machine.run() };
     let mut start = start.option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", &go);
     if case.program.needs_from() {
         start = start.option("--from", machine.site.origin().path());

@@ -88,7 +88,7 @@ fn the_progress_of_a_slow_link_counts_the_bytes_of_unfinished_blocks_slow() -> a
 #[test]
 fn a_program_that_cannot_be_started_has_the_status_that_a_shell_gives() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
-    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_as_root()] {
+    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_with_agent()] {
         for (program, status) in [("/etc/passwd", 126), ("/etc", 126), ("/etc/no-such-program", 127)] {
             start.clone().command([program]).run()?.expect_status(status)?;
         }
@@ -118,7 +118,7 @@ fn the_status_of_a_program_that_fails_does_not_wait_for_slow_requests() -> anyho
     let machine = Machine::with_bucket()?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let (go, script) = (machine.site.scratch_dir().join("go"), format!("{WAIT_IN_SHELL}; exit 7"));
-    let running = machine.run_as_root().env("WAIT_FOR", &go).command(["sh", "-c", &script]).spawn()?;
+    let running = machine.run_with_agent().env("WAIT_FOR", &go).command(["sh", "-c", &script]).spawn()?;
     ensure!(stall.wait_held(1, TIMEOUT), "no request");
     fs::write(go, "")?;
     let ended = running.wait()?;

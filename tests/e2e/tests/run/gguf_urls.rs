@@ -70,7 +70,7 @@ fn llama_cpp_gets_only_the_files_that_its_urls_name() -> anyhow::Result<()> {
     let wanted = "--mmproj mmproj.gguf[p] -m m-Q4-00001-of-00002.gguf[ab] \
                   -md m-Q8-00001-of-00002.gguf[cd] --lora sql.gguf[s] --alias @/m-Q4-00001-of-00002.gguf";
 
-    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_as_root()] {
+    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_with_agent()] {
         expect_engine(&machine, bare(start.clone()), line, wanted)?;
         expect_engine(&machine, bare(start).arg("--offline"), line, wanted)?;
         fs::remove_dir_all(machine.home().join(".cache"))?;

@@ -73,7 +73,7 @@ pub(super) fn start_partial_load(
     let (server, size) = (machine.site.origin().server(), BLOCK_BYTES * 64);
     machine.put_object(SHARDS[1], Object::synthetic(1, size));
     let stall = vec![server.faults().add(Machine::stall(SHARDS[1]).at(size - 1))];
-    let running = spawn(machine.run_as_root().arg(WITH_GATE))?;
+    let running = spawn(machine.run_with_agent().arg(WITH_GATE))?;
     wait_for_line(&running, "started")?;
     eventually(|| {
         let is_first =
@@ -114,7 +114,7 @@ fn a_download_of_root_or_with_sudo_ends_with_the_model_slow() -> anyhow::Result<
     for (has_sudo, way) in [(false, "locks"), (false, "gate"), (true, "gate")] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
-        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_with_agent() };
         let running =
             if way == "gate" { start.arg(WITH_GATE) } else { start }.command(HF_DOWNLOAD).spawn()?;
         if way == "gate" {
@@ -136,7 +136,7 @@ fn a_gated_download_that_stays_incomplete_is_no_success_slow() -> anyhow::Result
         machine.install("hf", "#!/bin/sh\n")?;
         let rule = if is_refused { crate::hub::cache::refusal(SHARDS[1]) } else { Machine::stall(SHARDS[1]) };
         let _fault = machine.site.origin().server().faults().add(rule);
-        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_with_agent() };
         let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
         running.wait_for("command_exited")?;
         let ended = if is_refused { running.wait() } else { running.terminate() }?;
@@ -154,7 +154,7 @@ fn a_gated_engine_that_ends_on_a_signal_ends_the_load_slow() -> anyhow::Result<(
         machine
             .install("hf", "#!/bin/sh\ntrap 'exit 0' INT\necho started\nwhile :; do sleep 0.05; done\n")?;
         let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
-        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_with_agent() };
         let running = start.arg(WITH_GATE).command(HF_DOWNLOAD).spawn()?;
         wait_for_line(&running, "started")?;
         running.interrupt()?.expect_status(exit::OK)?;
@@ -333,7 +333,7 @@ fn a_gated_load_that_ends_early_keeps_no_space_for_bytes_that_it_lacks_slow() ->
     machine.put_object(SHARDS[1], Object::synthetic(1, BLOCK_BYTES * 1024));
     let _stall = server.faults().add(Machine::stall(SHARDS[1]).at(0));
     let _slow = server.faults().add(Rule::new(Fault::Drip { rate: BLOCK_BYTES }).key(SHARDS[1]));
-    let start = machine.run_as_root().arg(WITH_GATE).option("--block-size", BLOCK_BYTES.to_string());
+    let start = machine.run_with_agent().arg(WITH_GATE).option("--block-size", BLOCK_BYTES.to_string());
     // The first block and the hedged requests for its header take some of these.
     let running = start.option("--connections", "8").env("WAIT_FOR", "never").command(VLLM).spawn()?;
     let is_sent = |entry: &Entry| entry.key == SHARDS[1] && entry.sent >= BLOCK_BYTES;
@@ -351,7 +351,7 @@ fn a_second_server_behind_a_gate_keeps_its_files_when_the_first_one_stops_slow()
     for has_sudo in [false, true] {
         let machine = Machine::with_hub(&[])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
-        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_as_root() };
+        let start = if has_sudo { run_as_sudoer(&machine)? } else { machine.run_with_agent() };
         let mut first = start.arg(WITH_GATE).env("WAIT_FOR", "never").command(VLLM).spawn()?;
         wait_for_line(&first, "started")?;
         let second = machine.run().command(VLLM).spawn()?;

@@ -9,9 +9,7 @@ use e2e::agent::{AgentCommand, exit};
 use e2e::origin::{REPOSITORY, from_store};
 use oss_server::{Dialect, Object, Operation};
 
-use super::machine::{
-    Machine, SHARDS, WAIT_IN_SHELL, WEIGHT_BYTES, WITH_AGENT, expect_way, wait_for_end_of_load,
-};
+use super::machine::{Machine, SHARDS, WAIT_IN_SHELL, WEIGHT_BYTES, expect_way, wait_for_end_of_load};
 use super::sudo::run_as_sudoer;
 use crate::MIB;
 
@@ -47,7 +45,7 @@ type Caller = (fn(&Machine) -> anyhow::Result<AgentCommand>, &'static str);
 const CALLERS: [Caller; 4] = [
     (|machine| Ok(machine.run()), "preload"),
     (|machine| Ok(machine.run().option("--ld-preload", "off")), "download_first"),
-    (|machine| Ok(machine.run_as_root()), "gate"),
+    (|machine| Ok(machine.run_with_agent()), "gate"),
     (run_as_sudoer, "gate"),
 ];
 
@@ -79,7 +77,7 @@ fn the_source_of_a_folder_is_listed_once() -> anyhow::Result<()> {
 #[test]
 fn a_first_load_uses_the_connection_of_the_listing() -> anyhow::Result<()> {
     let callers: [Caller; 2] =
-        [(|machine| Ok(machine.run()), "preload"), (|machine| Ok(machine.run_as_root()), "gate")];
+        [(|machine| Ok(machine.run()), "preload"), (|machine| Ok(machine.run_with_agent()), "gate")];
 
     for (run, way) in callers {
         let machine = Machine::with_bucket()?;
@@ -108,11 +106,8 @@ fn a_first_load_uses_the_connection_of_the_listing() -> anyhow::Result<()> {
 
 #[test]
 fn a_hub_is_listed_once() -> anyhow::Result<()> {
-    let callers: [Caller; 3] = [
-        (|machine| Ok(machine.run()), "locks"),
-        (|machine| Ok(machine.run().arg("--in-memory")), "preload"),
-        (|machine| Ok(machine.run_as_root().arg(WITH_AGENT)), "locks"),
-    ];
+    let callers: [Caller; 2] =
+        [(|machine| Ok(machine.run()), "locks"), (|machine| Ok(machine.run().arg("--in-memory")), "preload")];
 
     for (index, (run, way)) in callers.into_iter().enumerate() {
         let machine = Machine::with_hub(&[])?;

@@ -25,10 +25,8 @@ use crate::recovery::keeper::keepers;
 pub(super) const WEIGHT_BYTES: u64 = 300_000;
 /// The shards of a plain repository.
 pub(super) const SHARDS: [&str; 2] = ["model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors"];
-/// A setting that needs the agent, so that a privileged `run` holds the readers of a hub's model in the kernel.
+/// A setting that needs the agent, so that `run --sudo` holds the readers of a hub's model in the kernel.
 pub(super) const WITH_GATE: &str = "--expire-time=86400";
-/// A setting that needs the agent, but no incomplete file in the cache: huggingface_hub waits at its locks.
-pub(super) const WITH_AGENT: &str = "--http=127.0.0.1:0";
 /// Has a script wait for the file that `WAIT_FOR` names, as the programs in Python do.
 pub(super) const WAIT_IN_SHELL: &str = r#"if test -n "$WAIT_FOR"; then touch "$WAIT_FOR.ready"; until test -e "$WAIT_FOR"; do sleep 0.01; done; fi"#;
 /// The event of the line that names the way.
@@ -181,6 +179,11 @@ impl Machine {
         } else {
             run
         }
+    }
+
+    /// `ossc-agent run` as root, who asks for an agent.
+    pub(super) fn run_with_agent(&self) -> AgentCommand {
+        self.run_as_root().arg("--sudo")
     }
 
     /// `ossc-agent run` as the user.

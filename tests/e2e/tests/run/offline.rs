@@ -42,7 +42,7 @@ fn a_run_leaves_as_much_for_an_offline_client_as_the_program_alone_slow() -> any
     machine.install("vllm", &format!("#!{interpreter}\n{OFFLINE}{read}"))?;
     let alone = String::from_utf8(machine.alone(&VLLM)?.stdout)?;
     ensure!(alone.trim() == "[False, False, True, True]", "{alone}");
-    for start in [machine.run(), machine.run_as_root().arg(WITH_GATE)] {
+    for start in [machine.run(), machine.run_with_agent().arg(WITH_GATE)] {
         fs::remove_dir_all(machine.cache())?;
         let ended = start.command(VLLM).run()?;
         machine.wait_until_idle()?;
@@ -85,7 +85,7 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
     machine.site.origin().server().put(SHARDS[1], Object::synthetic(1, WEIGHT_BYTES));
     let _refused = machine.site.origin().server().faults().add(crate::hub::cache::refusal(SHARDS[1]));
     machine.install("vllm", "#!/bin/sh\nexit 2\n")?;
-    machine.run_as_root().arg(WITH_GATE).command(VLLM).run()?.expect_status(2)?;
+    machine.run_with_agent().arg(WITH_GATE).command(VLLM).run()?.expect_status(2)?;
     ensure!(fs::read_to_string(reference)? == complete, "the branch names a commit without weights");
     Ok(())
 }
@@ -94,7 +94,7 @@ fn a_program_that_ends_before_it_asks_the_hub_leaves_the_branch_at_its_complete_
 fn an_offline_program_that_is_stopped_leaves_no_branch_without_weights() -> anyhow::Result<()> {
     let machine = machine()?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
-    let start = machine.run_as_root().option("--from", machine.site.origin().path());
+    let start = machine.run_with_agent().option("--from", machine.site.origin().path());
     let running =
         start.command(["env", "HF_HUB_OFFLINE=1", "sh", "-c", "echo started; exec sleep 1000"]).spawn()?;
     wait_for_line(&running, "started")?;
@@ -118,7 +118,7 @@ fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::
     ] {
         let machine = machine()?;
         machine.install("job.sh", "#!/bin/sh\nexport HF_HUB_OFFLINE=1\nexec vllm serve org/name\n")?;
-        let start = if is_root { machine.run_as_root() } else { machine.run() };
+        let start = if is_root { machine.run_with_agent() } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path()).command(["job.sh"]);
         let is_filled =
             if fill == "run" { start.run()?.status } else { machine.alone(&["sh", "-c", fill])?.status };
@@ -148,8 +148,10 @@ fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::
 fn a_hub_that_is_silent_after_the_end_of_the_program_ends_run_with_an_error() -> anyhow::Result<()> {
     let machine = machine()?;
     let _stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
-    let start =
-        machine.run_as_root().option("--from", machine.site.origin().path()).option("--reader-timeout", "1");
+    let start = machine
+        .run_with_agent()
+        .option("--from", machine.site.origin().path())
+        .option("--reader-timeout", "1");
     start.command(["env", "HF_HUB_OFFLINE=1", "true"]).run()?.expect_status(crate::download::MISSING)
 }
 
@@ -205,7 +207,7 @@ fn root_serves_a_program_that_reads_only_local_files() -> anyhow::Result<()> {
          print(len(open(find('org/name', '{}', local_files_only=True), 'rb').read()))",
         SHARDS[1]
     );
-    let start = machine.run_as_root().option("--from", machine.site.origin().path());
+    let start = machine.run_with_agent().option("--from", machine.site.origin().path());
     let ended = start.command([python, "-c".into(), read.into()]).run()?;
     ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
     Ok(())

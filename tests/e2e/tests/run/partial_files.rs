@@ -73,7 +73,7 @@ fn a_load_continues_the_partial_file_of_a_client_slow() -> anyhow::Result<()> {
     // This client would begin again.
     let machine = after_killed_client()?.with_client(Client::Newest);
     let go = machine.site.scratch_dir().join("go");
-    for start in [machine.run(), machine.run_as_root().arg(WITH_GATE)] {
+    for start in [machine.run(), machine.run_with_agent().arg(WITH_GATE)] {
         restore_cache(&machine)?;
         let running = start.env("WAIT_FOR", &go).command(VLLM).spawn()?;
         wait_for_end_of_load(&running)?;

@@ -468,7 +468,7 @@ fn a_full_disk_is_reported_once_and_no_download_is_announced() -> anyhow::Result
         .origin()
         .server()
         .put(&format!("{PREFIX}huge.bin"), Object::synthetic(1, 1 << 30).without_crc64());
-    for start in [machine.run(), machine.run_as_root()] {
+    for start in [machine.run(), machine.run_with_agent()] {
         let ended = start.arg("--ld-preload=on").arg("--on-disk").command(["true"]).run()?;
         let log = ended.log_text();
         ended.expect_status(exit::LOCAL)?;

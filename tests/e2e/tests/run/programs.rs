@@ -49,7 +49,7 @@ fn sglang_gets_all_weights_during_the_load_and_after_it_slow() -> anyhow::Result
         let machine = Machine::with_hub(&["mtp.safetensors"])?;
         let stall = machine.site.origin().server().faults().add(Machine::stall(SHARDS[1]));
         let go = machine.site.scratch_dir().join("go");
-        let start = if is_during_load { machine.run() } else { machine.run_as_root().arg(WITH_GATE) };
+        let start = if is_during_load { machine.run() } else { machine.run_with_agent().arg(WITH_GATE) };
         let running =
             start.option("--reader-timeout", "3600").env("WAIT_FOR", &go).command(SGLANG).spawn()?;
         if is_during_load {
@@ -90,7 +90,7 @@ fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model_slow() -> any
         let script = machine.site.scratch_dir().join("cache-first").display().to_string();
         let program = if is_script { &script } else { "cache-first" };
         let go = machine.site.scratch_dir().join("go");
-        let start = if has_gate { machine.run_as_root().arg(WITH_GATE) } else { machine.run() };
+        let start = if has_gate { machine.run_with_agent().arg(WITH_GATE) } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path()).env("WAIT_FOR", &go);
         let running = start.command([program]).spawn()?;
         wait_for_end_of_load(&running)?;
@@ -164,7 +164,7 @@ fn a_cache_without_symbolic_links_has_each_file_once_slow() -> anyhow::Result<()
     for start in [
         machine.run().command(VLLM),
         machine.run().subcommand("download").arg(&model),
-        machine.run_as_root().option("--from", &model).command(offline),
+        machine.run_with_agent().option("--from", &model).command(offline),
     ] {
         let running = start.env("HF_HUB_DISABLE_SYMLINKS", "1").env("WAIT_FOR", &go).spawn()?;
         wait_for_end_of_load(&running)?;
@@ -218,7 +218,7 @@ fn a_file_of_another_repository_is_loaded_once_unless_it_is_edited_slow() -> any
 #[test]
 fn the_locks_of_root_belong_to_the_user_of_the_cache_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let start = machine.run_as_root().option("--from", machine.site.origin().path());
+    let start = machine.run_with_agent().option("--from", machine.site.origin().path());
     let go = machine.site.scratch_dir().join("go");
     let running = start.env("WAIT_FOR", &go).command([&user::SETPRIV[..], &VLLM].concat()).spawn()?;
     expect_way(&running, "locks")?;

@@ -62,7 +62,7 @@ fn start_program(start: AgentCommand) -> anyhow::Result<(Agent, Pid)> {
 #[test]
 fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
-    for start in [run_as_sudoer(&machine)?, machine.run_as_root().option("--takeover-deadline", "1")] {
+    for start in [run_as_sudoer(&machine)?, machine.run_with_agent().option("--takeover-deadline", "1")] {
         let (mut running, program) = start_program(start)?;
         running.wait_for(e2e::agent::ALL_COMPLETE)?;
         running.process().signal(Signal::SIGKILL)?;
@@ -83,7 +83,7 @@ fn the_program_dies_with_the_process_that_was_started() -> anyhow::Result<()> {
 #[test]
 fn a_program_handles_the_signals_that_run_gets() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
-    for start in [run_as_sudoer(&machine)?, machine.run_as_root()] {
+    for start in [run_as_sudoer(&machine)?, machine.run_with_agent()] {
         use Signal::{SIGABRT, SIGALRM, SIGIO, SIGPIPE, SIGXCPU, SIGXFSZ};
         // 40 is a real-time signal.
         for signal in
@@ -110,7 +110,7 @@ fn a_signal_during_the_last_step_of_a_download_keeps_the_program_from_starting()
         machine.install("llama-server", "#!/bin/sh\necho started\n")?;
         // The complete file becomes a blob by this call.
         let inject = format!("inject=linkat:signal={signal}");
-        let start = machine.run_as_root();
+        let start = machine.run_with_agent();
         let strace = ["strace", "-qq", "-o", "/dev/null", "-e", &inject];
         let start = start.wrapped_by([&user::SETPRIV[..], &strace].concat());
         let ended = start.command(["llama-server", "-hf", "org/name"]).run()?;
@@ -128,14 +128,14 @@ fn a_signal_during_the_last_step_of_a_download_keeps_the_program_from_starting()
 #[test]
 fn the_status_of_the_program_survives_an_ignored_sigchld() -> anyhow::Result<()> {
     let machine = Machine::with_bucket()?;
-    let start = machine.run_as_root().wrapped_by(["env", "--ignore-signal=CHLD"]);
+    let start = machine.run_with_agent().wrapped_by(["env", "--ignore-signal=CHLD"]);
     start.command(["sh", "-c", "exit 7"]).run()?.expect_status(7)
 }
 
 #[test]
 fn an_interrupt_reaches_the_program_once_from_the_terminal_and_from_a_process() -> anyhow::Result<()> {
     let (machine, python) = (Machine::with_bucket()?, python::interpreter()?);
-    let start = machine.run_as_root().wrapped_by([python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()]);
+    let start = machine.run_with_agent().wrapped_by([python.as_os_str(), "-c".as_ref(), TERMINAL.as_ref()]);
     let program = [WAIT_FOR_HANDLERS, INTERRUPTED].concat();
     let running = start.command([python.as_os_str(), "-c".as_ref(), OsStr::new(&program)]).spawn()?;
     wait_for_line(&running, "press")?;
@@ -149,7 +149,7 @@ fn only_the_program_has_its_command_line() -> anyhow::Result<()> {
     let words = ["a b", "", "100%41", "two\nlines", "PROGRAM"];
     for (machine, start) in [
         (&hub, hub.run().option("--from", "hf://org/name")),
-        (&bucket, bucket.run_as_root()),
+        (&bucket, bucket.run_with_agent()),
         (&bucket, run_as_sudoer(&bucket)?),
     ] {
         let stall = machine.site.origin().server().faults().add(Machine::stall("*"));

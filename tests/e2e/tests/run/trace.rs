@@ -303,7 +303,7 @@ fn expect_wait(
 /// A machine with weights in a bucket, and root's `run` of a program that maps them.
 fn bucket() -> anyhow::Result<(Machine, AgentCommand)> {
     let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
-    let run = machine.run_as_root().env("WEIGHTS", machine.site.model_dir().join(SHARDS[0]));
+    let run = machine.run_with_agent().env("WEIGHTS", machine.site.model_dir().join(SHARDS[0]));
     Ok((machine, run.env("STEPS", "announce touch")))
 }
 
@@ -336,7 +336,8 @@ fn a_wait_in_the_library_is_time_waiting_for_the_model_slow() -> anyhow::Result<
 #[test]
 fn a_wait_at_a_hubs_lock_is_time_waiting_for_the_model_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let run = machine.run_as_root().env("WEIGHTS", SHARDS[0]).env("STEPS", "client announce download touch");
+    let run =
+        machine.run_with_agent().env("WEIGHTS", SHARDS[0]).env("STEPS", "client announce download touch");
     expect_wait(&machine, run, "locks", &user::SETPRIV, "download").map(drop)
 }
 

@@ -77,7 +77,7 @@ fn expect_one_warning(ended: &AgentOutput) -> anyhow::Result<()> {
 }
 
 fn callers(machine: &Machine) -> anyhow::Result<[AgentCommand; 3]> {
-    Ok([machine.run(), run_as_sudoer(machine)?, machine.run_as_root()])
+    Ok([machine.run(), run_as_sudoer(machine)?, machine.run_with_agent()])
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn a_program_starts_on_its_copy_while_the_store_is_down_slow() -> anyhow::Result
     let root_dir = machine.site.disk().path().join("of-root");
     let starts = [
         serve(&machine, machine.run()),
-        serve(&machine, machine.run_as_root()),
+        serve(&machine, machine.run_with_agent()),
         serve_directory(&machine, machine.run()),
-        machine.run_as_root().env("MODEL_DIR", &root_dir).command([
+        machine.run_with_agent().env("MODEL_DIR", &root_dir).command([
             "vllm",
             "serve",
             &root_dir.to_string_lossy(),
@@ -273,7 +273,7 @@ fn no_program_starts_on_the_outdated_weights_of_another_agent() -> anyhow::Resul
     let machine = machine()?;
     let agent = machine.site.agent().spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
-    let start = serve_directory(&machine, machine.run_as_root());
+    let start = serve_directory(&machine, machine.run_with_agent());
     put(&machine, "README.md", "no reason to refuse");
     expect_version(&start.run()?, "v1")?;
     upload(&machine, "v2");
@@ -307,7 +307,7 @@ fn another_choice_of_files_is_no_newer_version() -> anyhow::Result<()> {
 fn a_listing_in_the_middle_of_an_upload_does_not_become_a_version_slow() -> anyhow::Result<()> {
     let machine = machine()?;
     let faults = machine.site.origin().server().faults();
-    for start in [machine.run(), machine.run_as_root()].map(|start| serve(&machine, start)) {
+    for start in [machine.run(), machine.run_with_agent()].map(|start| serve(&machine, start)) {
         upload(&machine, "v1");
         load(&machine, &start, "v1")?;
         put(&machine, SHARDS[0], &format!("v2\n{}", SHARDS[0]));

@@ -39,7 +39,7 @@ fn the_engine_gets_a_folder_of_its_user_and_keeps_its_name() -> anyhow::Result<(
     let machine = machine()?;
     let (url, models) = (machine.site.origin().path(), machine.home().join(".cache/ossc/models"));
     for (start, owner) in
-        [(machine.run(), user::ID), (run_as_sudoer(&machine)?, user::ID), (machine.run_as_root(), 0)]
+        [(machine.run(), user::ID), (run_as_sudoer(&machine)?, user::ID), (machine.run_with_agent(), 0)]
     {
         let ended = serve(&machine, start.clone(), &url)?;
         let folder = PathBuf::from(ended.output.split(' ').nth(1).context("no folder")?);
@@ -81,7 +81,7 @@ fn the_engine_gets_the_model_directory_in_place_of_the_url_of_the_settings() -> 
         (with_flags.clone(), name, &*local),
         (with_flags, "s3://test-bucket/other", "serve s3://test-bucket/other"),
         (machine.run(), name, &local),
-        (machine.run_as_root(), name, &local),
+        (machine.run_with_agent(), name, &local),
     ] {
         let ended = start.command(["vllm", "serve", named]).run()?;
         let output = ended.output.replace(" key", "");
@@ -96,7 +96,7 @@ fn the_command_runs_unchanged_without_a_listing_or_without_room() -> anyhow::Res
     let machine = machine()?;
     let url = machine.site.origin().path();
     machine.site.origin().server().put("large/model.bin", Object::synthetic(1, 1 << 30).without_crc64());
-    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_as_root()] {
+    for start in [machine.run(), run_as_sudoer(&machine)?, machine.run_with_agent()] {
         for (start, url) in [
             (start.clone().env("AWS_SECRET_ACCESS_KEY", "wrong"), url.as_str()),
             (start.clone(), "s3://test-bucket/nothing"),

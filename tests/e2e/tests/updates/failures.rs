@@ -120,7 +120,7 @@ fn a_branch_of_a_hub_keeps_its_whole_commit() -> anyhow::Result<()> {
     let expect =
         |files| expect_in(&model.join("snapshots").join(fs::read_to_string(model.join("refs/main"))?), files);
     site.upload(&without(&old, &[&shard(2, 2)]));
-    download.run()?.expect_event("shards_missing", &[&shard(2, 2)])?;
+    download.run()?.expect_status(MISSING)?;
     site.upload(&old);
     download.run()?.expect_status(exit::OK)?;
     let expect_failures = || {

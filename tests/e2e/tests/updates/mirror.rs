@@ -245,16 +245,6 @@ fn an_index_that_was_unreadable_before_proves_nothing() -> anyhow::Result<()> {
     expect_mirror(&old, &failed_export("v2", ""), 0, false)
 }
 
-#[test]
-fn a_first_load_warns_of_a_gap_in_numbered_shards() -> anyhow::Result<()> {
-    let mut site = Site::new(Dialect::Oss)?;
-    site.upload(&without(&checkpoint("v1", 3), &[INDEX, &shard(2, 3)]));
-    for start in [site.download(), site.agent().arg("--exit-when-complete")] {
-        start.run()?.expect_event("shards_missing", &["one of 3 shards"])?;
-    }
-    wait_keeper_exit(&site.node)
-}
-
 impl Site {
     fn count_hidden(&self) -> anyhow::Result<usize> {
         Ok(fs::read_dir(self.node.model_dir().join(".ossc/incoming"))?.count())

@@ -34,7 +34,7 @@ fn run_as_root(site: &Site) -> AgentCommand {
     // It would end before it has the files that its program does not read.
     let read_all =
         ["sh", "-c", r#"cat "$0"/* >/dev/null"#, &site.node.model_dir().to_string_lossy()].map(str::to_owned);
-    site.node.agent().subcommand("run").command(read_all)
+    site.node.agent().subcommand("run").arg("--sudo").command(read_all)
 }
 
 impl Site {

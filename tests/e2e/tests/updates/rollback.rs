@@ -153,7 +153,7 @@ fn a_program_that_succeeds_leaves_its_version_and_no_old_files_slow() -> anyhow:
     let mut update = Update::new(Dialect::Oss, 2)?;
     let dir = update.folders[0].clone();
     let run = |files| {
-        update.start.clone().subcommand("run").command([
+        update.start.clone().subcommand("run").arg("--sudo").command([
             "sh",
             "-c",
             &format!("cd {}; cat {files}", dir.display()),

@@ -259,6 +259,7 @@ impl Sequence<'_> {
                 } else {
                     agent
                 };
+                let agent = if way == Way::RunAsRoot { agent.arg("--sudo") } else { agent };
                 agent.subcommand("run").option("--from", url).arg("--no-warm").command(program)
             }
             Way::Agent => agent.option("--from", url).arg("--exit-when-complete"),

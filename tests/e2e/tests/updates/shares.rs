@@ -80,7 +80,7 @@ fn each_way_loads_a_directory_and_leaves_it_as_it_is() -> anyhow::Result<()> {
     let (site, share, files) = share()?;
     let (before, dir) = (describe(&share)?, site.node.model_dir());
     // It would end before it has the files that its program does not read.
-    let as_root = site.agent().subcommand("run").command([
+    let as_root = site.agent().subcommand("run").arg("--sudo").command([
         Path::new("sh"),
         Path::new("-c"),
         Path::new(r#"cmp "$1" "$2" && cat "$0"/* >/dev/null"#),

@@ -32,14 +32,14 @@ impl Site {
         origin.path().replace("test/", &format!("{folder}/"))
     }
 
-    /// Each way to load a URL into the model directory: two of the user, and two of root.
+    /// Each way to load a URL into the model directory: two of the user, and two with an agent.
     pub(super) fn ways(&self, url: &str) -> [AgentCommand; 4] {
         let read_all = r#"find "$0" -name .ossc -prune -o -type f -exec cat {} + >/dev/null"#;
         let program = ["sh", "-c", read_all, &self.node.model_dir().to_string_lossy()].map(str::to_owned);
         let agent = self.node.agent().option("--from", url);
         let run = agent.clone().subcommand("run").command(program);
         let as_user = run.clone().wrapped_by(e2e::user::SETPRIV);
-        [self.download_from(url), as_user, agent.arg("--exit-when-complete"), run]
+        [self.download_from(url), as_user, agent.arg("--exit-when-complete"), run.arg("--sudo")]
     }
 
     /// Loses what the disk has not stored. The journal has all changes of names, as some seconds after them.

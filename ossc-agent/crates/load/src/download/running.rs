@@ -166,9 +166,8 @@ impl RunningDownload {
             Err(_) => End::Fallback,
         };
 
-        let Load { placement, shards, .. } = &mut self.load;
+        let placement = &self.load.placement;
         let model = Arc::clone(&placement.model);
-        let shards = std::mem::take(shards);
         let model_dir = placement.destination.visible_dir(placement.hub.as_ref());
         let moves_files = placement.destination.moves_files();
 
@@ -179,10 +178,6 @@ impl RunningDownload {
         let is_complete = result?;
         finished?;
 
-        if is_complete {
-            // Check that the source did not lack any shard (one of the files into which the weights are split).
-            shards.run(Some(&model))?;
-        }
         // The files have moved into a hub cache, so report the totals of the whole model there.
         if is_complete && moves_files {
             progress = LoadProgress { fetched: progress.fetched, ..self.whole };

@@ -19,7 +19,6 @@ use crate::listing::{self, Listing};
 use crate::other_users;
 use crate::plan::Plan;
 use crate::runtime::on_thread;
-use crate::shards::ShardCheck;
 use crate::start::Readers;
 use ossc_base::Object;
 use ossc_fetch::{FileCounts, LoadProgress};
@@ -75,8 +74,6 @@ impl Readers for Ungated {
             }
             condition => condition == Condition::Unsynced,
         };
-        // Prepare the check that the model has every weight file that its index names. The check runs below.
-        let shard_check = ShardCheck::of(spec, &plan.destination, &plan.listing);
         let is_changed = match plan.prepare_destination(needs_load) {
             // The cache already has all files, so the error does not matter. The cache may be read-only, or in use by
             // an agent.
@@ -106,7 +103,6 @@ impl Readers for Ungated {
             // Point the cache's revision to the cached files. The list of newly loaded files is empty.
             hub.show(&[])?;
         }
-        shard_check.run(None)?;
 
         let model_dir = destination.visible_dir(listing.hub.as_ref());
         let download = Download { is_complete: true, model_dir, progress: whole, unverified };

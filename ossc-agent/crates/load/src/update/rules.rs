@@ -1,19 +1,19 @@
-//! Decides whether a new version of a model may replace the version on the disk.
+//! Decides whether the listing of a source is a whole model.
 //!
-//! The version on the disk is the *loaded* version. The new version is known from a *listing* of the files in the
-//! source, such as a bucket. If somebody is still uploading to that bucket, an update would replace a working model
-//! with a broken model.
+//! If somebody is still uploading to a bucket, a load would give programs a broken model, perhaps in place of the working
+//! one on the disk, the *loaded* version.
 //!
 //! Apart from that, the local model must follow the source, whose sizes, formats and folders may change in any way. So
-//! an update is refused only if there is proof that the source is not a whole model. This module does no I/O. The
-//! module `truncated` looks for the one proof that requires reading the weights.
+//! a listing is refused only on proof. This module does no I/O. The module `truncated` looks for the one proof that
+//! requires reading the weights.
 //!
 //! Large weights are split into *shards*, such as `model-00001-of-00003.safetensors`. An *index* is a JSON file that
 //! lists the shards or the components of a model. Other tools use the same file names for other formats, so an
 //! unparsable index is proof only if it replaces a parsable index.
 //!
-//! Three more rules keep a valid update from being refused:
+//! Four more rules keep a valid listing from being refused:
 //!
+//! - Only the model is examined, and not a checkpoint in a folder beside its files ([`ModelDepth`]).
 //! - Files that the user's include and exclude patterns leave out count as present, but are not examined for faults.
 //! - Missing shards prove nothing if the index's folder also has the model as a single file.
 //! - A new file of an unknown kind counts as possible weights in another format.
@@ -24,7 +24,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::shards::{Names, find_gap, find_numbering_gap, has_unsplit_file, shards_of};
-use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder};
+use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder, unsharded_name};
 use ossc_origin::may_be_weights;
 
 /// The start of a Git LFS pointer file (see its specification).
@@ -37,6 +37,24 @@ const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "c
 
 /// Paths of files with their sizes.
 type Sizes = BTreeMap<String, u64>;
+
+/// The number of folders in the path of the model's deepest file.
+///
+/// The model is where the topmost weights or indexes are, and a pipeline has its components one folder deeper. Anything
+/// below, such as `checkpoint-500/`, is not what the user has asked for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ModelDepth(usize);
+
+impl ModelDepth {
+    /// Whether this file is a part of the model.
+    pub(super) fn contains(self, name: &str) -> bool {
+        depth_of(name) <= self.0
+    }
+}
+
+fn depth_of(name: &str) -> usize {
+    name.matches('/').count()
+}
 
 /// What a load would change.
 #[derive(Debug, Default)]
@@ -77,10 +95,24 @@ impl Update {
         self.replaced_sizes().any(|size| size > 0)
     }
 
+    /// The loaded files that are removed or replaced.
+    pub(super) fn replaced(&self) -> impl Iterator<Item = (&String, &u64)> {
+        self.removed().chain(self.loaded.iter().filter(|(name, _)| self.fetched.contains(*name)))
+    }
+
     /// The sizes of the loaded files that are removed or replaced.
     pub(super) fn replaced_sizes(&self) -> impl Iterator<Item = u64> {
-        let replaced = self.loaded.iter().filter(|(name, _)| self.fetched.contains(*name));
-        self.removed().chain(replaced).map(|(_, size)| *size)
+        self.replaced().map(|(_, size)| *size)
+    }
+
+    /// Finds the model among the listed files.
+    pub(super) fn model_depth(&self) -> ModelDepth {
+        let parts = self.listed.iter().filter(|(name, size)| is_weights(name, **size) || is_any_index(name));
+        let top = parts.map(|(name, _)| depth_of(name)).min().unwrap_or(0);
+
+        let is_pipeline =
+            self.listed.keys().any(|name| split_folder(name).1 == PIPELINE_INDEX && depth_of(name) == top);
+        ModelDepth(top + usize::from(is_pipeline))
     }
 
     /// The listed indexes that cannot be parsed.
@@ -105,8 +137,7 @@ impl Update {
             .collect()
     }
 
-    /// Describes the proof that the source is not a whole model. Returns `None` if there is no such proof, so that the
-    /// listing may replace the loaded version.
+    /// Describes the proof that the source is not a whole model. Returns `None` if there is no such proof.
     pub(super) fn find_fault(&self) -> Option<String> {
         let present: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
@@ -136,11 +167,8 @@ impl Update {
         }
 
         // Even without an index, a name such as `model-00001-of-00003.safetensors` tells how many shards must exist.
-        if self.is_replacement() && !self.names_objects {
-            let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
-            if let Some(gap) = find_numbering_gap(self.listed.keys(), &present, &indexed) {
-                return Some(gap);
-            }
+        if let Some(gap) = self.find_gap_in_series(&present) {
+            return Some(gap);
         }
 
         if let Some(index) = self.find_broken_index(&present) {
@@ -148,6 +176,21 @@ impl Update {
         }
         self.find_weights_lost_without_replacement()
             .map(|name| format!("it has no weights at all, and {name} would be removed"))
+    }
+
+    /// Describes a numbered series of the model that lacks shards. An index knows better than the numbers, also one that
+    /// the user has excluded.
+    fn find_gap_in_series(&self, present: &Names) -> Option<String> {
+        if self.names_objects {
+            return None;
+        }
+
+        let model = self.model_depth();
+        let has_excluded_index =
+            |name: &str| self.excluded.contains_key(&format!("{}.index.json", unsharded_name(name)));
+        let shards = self.listed.keys().filter(|name| model.contains(name) && !has_excluded_index(name));
+        let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
+        find_numbering_gap(shards, present, &indexed)
     }
 
     /// Finds an index that cannot be parsed, and that would replace an index that can.
@@ -292,6 +335,12 @@ mod tests {
     #[test]
     fn a_source_that_is_provably_not_whole_is_refused() {
         for (loaded, listed, words) in [
+            ("", "config.json m-1-of-3.bin m-2-of-3.bin", "only 2 of them"),
+            ("", "README.md q8/m-1-of-2.gguf -q4.gguf", "only 1 of them"),
+            ("", "model_index.json=unet unet/m-1-of-2.bin", "only 1 of them"),
+            ("", "m.bin.index.json=a.bin,b.bin a.bin", "missing shards: b.bin"),
+            ("", "config.json m.safetensors=lfs", "git lfs pull"),
+            ("m-1-of-3.gguf", "m-1-of-3.gguf m-2-of-3.gguf", "only 2 of them"),
             (SINGLE, "README.md", "no weights at all"),
             (SINGLE, "*config.json rng_state.pth optimizer.pt:200", "no weights at all"),
             (SINGLE, "config.json tokenizer.model LICENSE m.plan:0 .m.safetensors.x7Qz", "no weights at all"),
@@ -354,8 +403,11 @@ mod tests {
             ("a.bin b.npz", "c.so"),
             ("d-1-of-2.parquet:100000000 d-2-of-2.parquet:100000000", "d-1-of-2.parquet:100000000"),
             ("d.parquet:100000000", "e.parquet"),
-            // Nothing is given up.
-            ("m-1-of-3.gguf", "m-1-of-3.gguf m-2-of-3.gguf"),
+            // The checkpoint is not the model.
+            ("", "config.json m.safetensors checkpoint-5/m-1-of-2.safetensors"),
+            ("", "model_index.json=unet unet/m.bin checkpoint-5/unet/m-1-of-2.bin"),
+            // The user has excluded the index.
+            ("", "-m.bin.index.json m-1-of-2.bin"),
         ] {
             assert_eq!(update(loaded, listed).find_fault(), None, "{loaded} -> {listed}");
         }

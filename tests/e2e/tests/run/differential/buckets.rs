@@ -53,7 +53,7 @@ fn check(case: u64, random: &mut fastrand::Rng) -> anyhow::Result<()> {
     let caller = match case % 3 {
         0 => machine.run(),
         1 => run_as_sudoer(&machine)?,
-        _ => machine.run_as_root(),
+        _ => machine.run_with_agent(),
     };
     let mut expected = String::new();
     for start in 0..STARTS {

@@ -1,0 +1,65 @@
+//! Keeps a load from replacing the files of a running program.
+//!
+//! A program must see one version for as long as it runs. One that ossc has started holds a [`VersionLock`], also before
+//! it has opened a file. Any other program counts while it has one of the files open or mapped.
+
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::path::Path;
+
+use super::Comparison;
+use crate::error::{Error, Result};
+use ossc_modeldir::{ModelFiles, UsageLock, VersionLock, is_documentation};
+use ossc_spec::LoadSpec;
+use ossc_sys::lease;
+
+/// Fails if a program uses a file that the load would replace or remove.
+pub(super) fn check_before_load(spec: &LoadSpec, comparison: &Comparison) -> Result<()> {
+    let model_dir = &comparison.directory;
+    let replaced: Vec<_> =
+        comparison.update.replaced().map(|(name, _)| name).filter(|name| !is_documentation(name)).collect();
+    if replaced.is_empty() || !is_protected(spec) {
+        return Ok(());
+    }
+
+    // A lock names the URL with which its program was started.
+    let is_locked = if replaced.iter().any(|name| comparison.from_other_urls.contains(*name)) {
+        VersionLock::is_any_in_use(model_dir)
+    } else {
+        VersionLock::is_in_use(model_dir, &spec.urls())
+    };
+    // Another process of ossc has the files open itself, and may block whoever opens them.
+    let has_open_file =
+        || !UsageLock::is_held(model_dir) && replaced.iter().any(|name| is_open(&model_dir.join(name)));
+
+    if is_locked || has_open_file() { Err(refusal(spec, model_dir)) } else { Ok(()) }
+}
+
+/// Fails if a program has started on the old version while the hidden files of the new one were fetched.
+pub(super) fn check_before_switch(spec: &LoadSpec, model: &ModelFiles) -> Result<()> {
+    // The program of this load holds a lock, too, but for the new version.
+    if !is_protected(spec) || spec.wait_mode.policy().has_running_program {
+        return Ok(());
+    }
+
+    let model_dir = model.model_dir();
+    let changes_model = model.files().iter().any(|file| !file.is_visible() && !is_documentation(file.name()));
+    if changes_model && VersionLock::is_in_use(model_dir, &spec.urls()) {
+        return Err(refusal(spec, model_dir));
+    }
+    Ok(())
+}
+
+/// Whether the programs of the directory are protected from this load. A pinned version is the one that they use.
+fn is_protected(spec: &LoadSpec) -> bool {
+    !spec.force_update && spec.version.is_none()
+}
+
+fn is_open(path: &Path) -> bool {
+    let is_file = path.symlink_metadata().is_ok_and(|file| file.is_file());
+    is_file && File::open(path).and_then(|file| lease::is_open_elsewhere(file.as_fd())).unwrap_or(false)
+}
+
+fn refusal(spec: &LoadSpec, model_dir: &Path) -> Error {
+    Error::VersionInUse { url: spec.urls(), model_dir: model_dir.to_owned() }
+}
