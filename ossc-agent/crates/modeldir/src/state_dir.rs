@@ -32,6 +32,7 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, RenameFlags, renameat, renameat2};
 use nix::sys::stat::fchmod;
+use nix::unistd::geteuid;
 
 use self::access::Access;
 use self::layout::{
@@ -41,8 +42,8 @@ use self::layout::{
 use self::lock::Lock;
 use self::record::{is_aside, read_record};
 use super::dir::{
-    all_files, create_in, file_names, open_dir, open_for_reading, open_in, open_path, open_read_write,
-    remove_if_exists,
+    all_files, create_in, file_names, ignore_refused_chmod, open_dir, open_for_reading, open_in, open_path,
+    open_read_write, remove_if_exists,
 };
 use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir, OwnFiles};
@@ -640,8 +641,8 @@ pub(super) fn hash_of(data_name: &str) -> &str {
 
 /// Tells the next load that the file of `record` contains wrong bytes.
 ///
-/// The command `verify` holds no lock, so it must not write ready files. Instead it creates a mark: a file beside the
-/// ready file, which contains the identity of the inode.
+/// The command `verify` holds no lock, and neither does a thread that writes a block, so they must not write ready
+/// files. Instead they create a mark: a file beside the ready file, which contains the identity of the inode.
 pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<()> {
     let ready = open_ready(model)?;
     let name = format!("{}{WRONG_SUFFIX}", record.name.hash());
@@ -650,9 +651,11 @@ pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<(
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
     let mut mark = create_in(&ready, &name, flags, FILE_MODE)?;
     mark.write_all(record.identity.to_text().as_bytes())?;
-    fchmod(&mark, SHARED_FILE_MODE)?;
+    ignore_refused_chmod(fchmod(&mark, SHARED_FILE_MODE), model.is_local())?;
     // Give the mark to the directory's owner, because root may be verifying the download of another user.
-    fchown(&mark, Some(ready.metadata()?.uid()), None)?;
+    if geteuid().is_root() {
+        fchown(&mark, Some(ready.metadata()?.uid()), None)?;
+    }
     mark.sync_all()?;
     ready.sync_all()
 }

@@ -22,7 +22,7 @@ use crate::compare::{FileToRead, Reading};
 use crate::error::{Context, Error, Result};
 use crate::ready_file::{Completion, ReadyRecord, combine_crcs};
 use crate::recover::UnprovenFile;
-use crate::state_dir::DATA_MODE;
+use crate::state_dir::{self, DATA_MODE};
 use crate::verifier::{self, Hasher};
 use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
 use ossc_sys::file::FileStat;
@@ -386,12 +386,15 @@ impl File {
 
         // The CRCs of the blocks were calculated while their bytes arrived. If another program has truncated the file
         // since, only the file itself can tell whether it still has those bytes.
-        self.check_size();
+        self.check_size()?;
         if self.verification.was_truncated.load(Ordering::Relaxed) {
             let found = self.stored_crc64();
             if found != crc64 {
                 let expected = self.object.digest_of(crc64);
                 return Ok(FinalizeOutcome::Mismatch { expected, found: self.object.digest_of(found) });
+            }
+            if !self.is_anonymous() {
+                self.directories.state.remove_wrong_mark(&self.name.hash())?;
             }
             self.verification.was_truncated.store(false, Ordering::Relaxed);
         }
@@ -423,12 +426,22 @@ impl File {
     }
 
     /// Notes it if another program has truncated the file, which is created with its full size.
-    pub(super) fn check_size(&self) {
+    ///
+    /// The note is also stored for the next load, which could not see the truncation once the size is restored.
+    pub(super) fn check_size(&self) -> Result<()> {
         // A streamed file cannot be opened. Any other failure is reported by the write or the check that follows.
         let metadata = self.open().and_then(|file| file.metadata());
-        if metadata.is_ok_and(|metadata| metadata.len() < self.size()) {
-            self.verification.was_truncated.store(true, Ordering::Relaxed);
+        let is_short = metadata.is_ok_and(|metadata| metadata.len() < self.size());
+        if !is_short {
+            return Ok(());
         }
+
+        self.verification.was_truncated.store(true, Ordering::Relaxed);
+        if self.is_anonymous() {
+            return Ok(());
+        }
+        let marked = state_dir::mark_wrong(&self.directories.model, &self.to_record(None));
+        marked.context("record the truncation of", &self.path)
     }
 
     /// Reads the whole file, and returns its CRC-64. A block that cannot be read counts with a CRC of 0.

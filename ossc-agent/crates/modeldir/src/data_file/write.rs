@@ -198,7 +198,7 @@ impl File {
         let size = self.size();
         // Only a write of the last bytes can restore the size of a truncated file, and so hide the truncation.
         if end == Some(size) {
-            self.check_size();
+            self.check_size()?;
         }
 
         let is_past_end = end.is_none_or(|end| end > size);

@@ -63,7 +63,7 @@ pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
 /// Name of the lock file in the state directory.
 pub(super) const LOCK_FILE: &str = "lock";
 
-/// Suffix of the marker file that `ossc-agent verify` creates when it finds a corrupt data file.
+/// Suffix of the marker file of a data file that is corrupt, or that was truncated during its load.
 ///
 /// The suffix ends in `.tmp` so that older releases of ossc ignore the marker as a temporary file.
 pub(super) const WRONG_SUFFIX: &str = ".wrong.tmp";

@@ -134,3 +134,27 @@ fn a_file_that_was_truncated_during_its_load_is_not_complete() {
         }
     }
 }
+
+#[test]
+fn the_next_load_trusts_no_block_of_a_file_that_was_truncated_and_not_repaired() {
+    for (kind, is_repaired) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let objects = [blocks("a", 3)];
+        let scratch = Scratch::new(kind);
+        let model_files = scratch.open(&objects);
+        let file = &model_files.files()[0];
+
+        fill_block(file, 0);
+        file.open().unwrap().set_len(0).unwrap();
+        fill_block(file, 2);
+        if is_repaired {
+            file.invalidate();
+            complete(file);
+        }
+        drop(model_files);
+
+        let model_files = scratch.open(&objects);
+        let file = &model_files.files()[0];
+        assert!(ready_blocks_are_right(file), "{kind:?}");
+        assert_eq!(file.is_complete(), is_repaired, "{kind:?}");
+    }
+}
