@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
 
 use super::first_line::RUN_TARGET;
@@ -17,6 +18,7 @@ use ossc_base::ByteSize;
 use ossc_config::{Config, LoadSpec};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, DownloadObserver, Target, download_from};
+use ossc_load::other_users::is_abandoned;
 use ossc_load::{SourceAnswer, unverified_note};
 use ossc_sys::{signals, start_state};
 
@@ -30,6 +32,12 @@ pub(crate) fn download(
     target: Target,
     show: Option<fn(&LoadProgress)>,
 ) -> Result<(Outcome, Download), Error> {
+    // A killed agent may have left protections that would also hit the files of this download.
+    let model_dir = &spec.files.model_dir;
+    if geteuid().is_root() && is_abandoned(model_dir) {
+        super::hide_incomplete(model_dir)?;
+    }
+
     block_on(async {
         let mut stop = StopSignals::listen()?;
         let mut monitor = Monitor::start(config);

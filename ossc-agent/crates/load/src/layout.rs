@@ -123,6 +123,7 @@ pub(crate) async fn lay_out(
         owner: spec.caller,
         in_memory,
         is_sparse: spec.wait_mode.policy().is_sparse,
+        skips_sync: !spec.sync_at_exit,
         other_copies: spec.other_copies.clone(),
         ..options
     };

@@ -194,6 +194,14 @@ impl Placement {
                 ossc_hub_cache::write_partial_files(cache, model, hands_over)?;
             }
         }
-        Ok(saved?)
+        saved?;
+
+        // The names go to the disk last, when nothing changes them any more.
+        match end {
+            End::Complete if destination.moves_files() => model.sync_file_system()?,
+            End::Complete => model.sync_folders()?,
+            End::Unneeded | End::Stopped | End::Shutdown | End::TakenOver | End::Fallback => {}
+        }
+        Ok(())
     }
 }

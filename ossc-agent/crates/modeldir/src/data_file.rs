@@ -55,6 +55,7 @@ use ossc_sys::file::FileStat;
 
 pub use self::hash_task::HashTask;
 pub use self::on_disk::EvictOutcome;
+pub(crate) use self::on_disk::WRITEBACK_STEP;
 pub use self::streamed::StreamedBlock;
 pub(crate) use self::streamed::StreamedBlocks;
 pub use self::verification::FinalizeOutcome;
@@ -107,6 +108,8 @@ pub struct File {
     /// Whether the file has its visible name. The flag changes only while `disk` is locked, and becomes false before
     /// the file is hidden.
     visible: AtomicBool,
+    /// See [`File::release`].
+    is_released: AtomicBool,
     /// See [`File::set_moved`].
     is_moved: AtomicBool,
     /// Whether the ready file has to be written again.
@@ -180,6 +183,7 @@ impl File {
             complete: AtomicBool::new(false),
             comparison: PendingComparison::default(),
             visible: AtomicBool::new(parts.visible),
+            is_released: AtomicBool::new(false),
             is_moved: AtomicBool::new(false),
             // No ready file is known to describe this state yet.
             record: RecordState::outdated(),
@@ -241,6 +245,17 @@ impl File {
     #[must_use]
     pub fn is_visible(&self) -> bool {
         self.visible.load(Ordering::Acquire)
+    }
+
+    /// Lets programs have a descriptor of this complete file, although it stays hidden until it is synced.
+    pub fn release(&self) {
+        self.is_released.store(true, Ordering::Release);
+    }
+
+    /// Whether programs may read the whole file, by its name or through [`Self::open_for_program`].
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.is_visible() || self.is_released.load(Ordering::Acquire)
     }
 
     /// How another program has changed the file since it became visible. Never waits for a lock.

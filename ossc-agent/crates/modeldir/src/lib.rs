@@ -20,7 +20,7 @@
 //! Invariants:
 //!
 //! - A ready bit is set only after the bytes are in the file.
-//! - A visible file is complete, or a gate has guarded it ever since it was published.
+//! - A visible file is complete and synced, or a gate has guarded it ever since it was published.
 //! - The agent changes files only inside the model directory. Even there, a file is changed only if an agent created
 //!   it, or if it already holds the content of its object.
 //! - When a model is updated, its old complete files stay until the new version is complete and on the disk. They are
@@ -67,6 +67,7 @@ mod staging;
 mod start_options;
 mod start_plan;
 mod state_dir;
+mod syncer;
 #[cfg(test)]
 mod tests;
 mod unpacked;
@@ -107,6 +108,7 @@ pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};
+pub use syncer::Syncer;
 pub use unpacked::{UnpackedFile, UnpackedFiles, layer_index, listed_version, read_unpacked};
 pub use verifier::{Hasher, digest_of};
 pub use version_lock::VersionLock;

@@ -274,6 +274,17 @@ impl ModelDir {
         syncfs(&*self.root).context("sync the file system of", &self.path)
     }
 
+    /// Syncs the entries of a folder, which is given by its path below this directory.
+    pub(super) fn sync_folder(&self, folder: &str) -> Result<()> {
+        match open_dir(&self.root, folder).and_then(|folder| folder.sync_all()) {
+            // The user has removed the folder, or its file system syncs no folders (fsync(2)).
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) => {
+                Ok(())
+            }
+            synced => synced.context("sync", &self.path.join(folder)),
+        }
+    }
+
     pub(super) fn path_of(&self, name: &ObjectPath) -> PathBuf {
         self.path.join(name.as_path())
     }

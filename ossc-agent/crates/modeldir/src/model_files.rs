@@ -28,7 +28,7 @@ use super::dir::{find_foreign, open_path};
 use super::error::{Context, Result};
 use super::file_role::FileRole;
 use super::hard_links::count_names;
-use super::object_path::ObjectPath;
+use super::object_path::{ObjectPath, STATE_DIR};
 use super::placeholder::PlaceholderKind;
 use super::ready_file::ReadyRecord;
 use super::rename::{Directories, VisibleFile};
@@ -68,6 +68,8 @@ pub struct ModelFiles {
     pub(super) is_sync_cancelled: AtomicBool,
     /// See [`Self::require_sync`].
     pub(super) needs_sync: AtomicBool,
+    /// See [`StartOptions::skips_sync`](crate::StartOptions::skips_sync).
+    pub(super) skips_sync: bool,
     /// The user who gets the files in `give_to_owner`.
     pub(super) owner: Option<Owner>,
 }
@@ -126,7 +128,7 @@ impl ModelFiles {
     /// Calls `flush_records`, and syncs complete files so that they survive a power loss. This blocks for as long as
     /// the disk needs, so do not call it on a thread that fetches data.
     pub fn sync(&self) -> Result<()> {
-        self.flush_records().and(self.make_durable(&self.is_sync_cancelled))
+        self.flush_records().and(self.make_durable(&self.unsynced_files(), &self.is_sync_cancelled, || ()))
     }
 
     /// Calls [`Self::sync`], and cleans up if the model is complete and visible.
@@ -181,6 +183,18 @@ impl ModelFiles {
         self.files.iter().all(|file| file.is_complete())
     }
 
+    /// Whether each file is complete and synced, so that a power loss cannot damage it.
+    #[must_use]
+    pub fn is_stored(&self) -> bool {
+        self.is_complete() && !self.files.iter().any(|file| file.is_unsynced())
+    }
+
+    /// Whether [`Self::publish`] would have to wait for the disk to store this complete file.
+    #[must_use]
+    pub fn delays_name_of(&self, file: &File) -> bool {
+        !self.skips_sync && !file.is_visible() && file.may_be_unsynced()
+    }
+
     /// Whether the model replaces another version, and a power loss could still damage a complete file.
     #[must_use]
     pub fn awaits_sync(&self) -> bool {
@@ -210,25 +224,69 @@ impl ModelFiles {
 
         self.flush_records()?;
         let never_cancelled = AtomicBool::new(false);
-        self.make_durable(&never_cancelled)?;
+        self.make_durable(&self.unsynced_files(), &never_cancelled, || ())?;
         self.directories.model.sync()
     }
 
-    /// Syncs the complete files that are not synced yet, and records that in their ready files.
-    fn make_durable(&self, is_cancelled: &AtomicBool) -> Result<()> {
+    /// Syncs the folders of the model, so that its names survive a power loss. Does nothing after [`Self::cancel_sync`].
+    pub fn sync_folders(&self) -> Result<()> {
+        let mut folders: HashSet<&str> = self.files.iter().flat_map(|file| file.name.ancestors()).collect();
+        folders.extend([".", STATE_DIR]);
+
+        if folders.len() > MAX_SINGLE_SYNCS {
+            return self.sync_file_system();
+        }
+        if self.is_sync_cancelled.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        folders.into_iter().try_for_each(|folder| self.directories.model.sync_folder(folder))
+    }
+
+    /// Like [`Self::sync_folders`], for files that have moved to other folders of the file system.
+    pub fn sync_file_system(&self) -> Result<()> {
+        if self.is_sync_cancelled.load(Ordering::Relaxed) { Ok(()) } else { self.directories.model.sync() }
+    }
+
+    /// The complete files that are not synced yet.
+    pub(super) fn unsynced_files(&self) -> Vec<Arc<File>> {
+        self.files.iter().filter(|file| file.is_complete() && file.is_unsynced()).cloned().collect()
+    }
+
+    /// Syncs those of these files that are complete and about to get their names.
+    fn sync_hidden(&self, files: &[Arc<File>]) -> Result<()> {
+        if self.skips_sync {
+            return Ok(());
+        }
+
+        let unsynced: Vec<_> =
+            files.iter().filter(|file| !file.is_visible() && file.is_unsynced()).cloned().collect();
+        parallel::for_each(&unsynced, |file| file.persist())?;
+        let never_cancelled = AtomicBool::new(false);
+        self.make_durable(&unsynced, &never_cancelled, || ())
+    }
+
+    /// Syncs complete files, and records that in their ready files. Calls `on_synced` as the work proceeds.
+    pub(super) fn make_durable(
+        &self,
+        files: &[Arc<File>],
+        is_cancelled: &AtomicBool,
+        on_synced: impl Fn() + Sync,
+    ) -> Result<()> {
         if is_cancelled.load(Ordering::Relaxed) {
             return Ok(());
         }
 
-        let unsynced: Vec<_> = self.files.iter().filter(|file| file.is_unsynced()).cloned().collect();
-        let sync_file_system = || self.directories.model.sync();
         // With many files, sync the whole file system twice: first for the data, and then for the updated ready
         // files. If the first sync fails, sync each file instead, because only that shows which file lost bytes.
-        if unsynced.len() > MAX_SINGLE_SYNCS && sync_file_system().is_ok() {
-            parallel::for_each(&unsynced, |file| file.make_durable(/* synced */ true, is_cancelled))
-                .and(sync_file_system())
+        let sync_file_system = || self.directories.model.sync();
+        if files.len() > MAX_SINGLE_SYNCS && sync_file_system().is_ok() {
+            let recorded =
+                parallel::for_each(files, |file| file.make_durable(/* synced */ true, is_cancelled));
+            recorded.and(sync_file_system()).inspect(|()| on_synced())
         } else {
-            for_each_file(&unsynced, |file| file.make_durable(/* synced */ false, is_cancelled))
+            parallel::for_each_slow(files, |file| {
+                file.make_durable(/* synced */ false, is_cancelled).inspect(|()| on_synced())
+            })
         }
     }
 
@@ -318,7 +376,8 @@ impl ModelFiles {
             if needs_memory(file) { file.stand_in().map(Arc::new) } else { Ok(Arc::clone(file)) }
         };
         let files = self.files.iter().map(choose).collect::<Result<_>>()?;
-        Ok(Some(Self::unpublished(files, self.report.clone(), Arc::clone(&self.directories))))
+        let stand_in = Self::unpublished(files, self.report.clone(), Arc::clone(&self.directories));
+        Ok(Some(Self { skips_sync: self.skips_sync, ..stand_in }))
     }
 
     /// Creates a set of files that are never published under names of their own.
@@ -337,6 +396,7 @@ impl ModelFiles {
             aside: Vec::new(),
             is_sync_cancelled: AtomicBool::new(false),
             needs_sync: AtomicBool::new(false),
+            skips_sync: false,
             owner: None,
         }
     }
@@ -427,6 +487,7 @@ impl ModelFiles {
         // Sync before renaming. Otherwise a power loss could leave new names without their bytes, after the old version
         // has already lost its ready files.
         self.sync_update()?;
+        self.sync_hidden(&self.files)?;
 
         let mut hidden: Vec<_> = self.files.iter().filter(|file| !file.is_visible()).collect();
         // If only a single file changes, its old version is not hidden first. Publishing then exchanges the old file
@@ -527,11 +588,19 @@ impl ModelFiles {
 
     /// Makes one file visible under its name. The file must be complete, or the gate must already watch it. Does
     /// nothing if the file is already visible, or if the id is unknown.
+    ///
+    /// A complete file is synced first, because its name could otherwise survive a power loss without its bytes.
     pub fn publish(&self, id: FileId) -> Result<()> {
-        let mut rollback = Rollback::default();
-        if let Some(file) = self.file(id) {
-            file.publish(&mut rollback)?;
+        let Some(file) = self.file(id) else { return Ok(()) };
+        self.sync_hidden(std::slice::from_ref(file))?;
+
+        // A program that has read a released file may have replaced its placeholder since.
+        if file.is_released() && placeholder::were_shown(&self.directories.model) {
+            return file.publish_unless_edited();
         }
+
+        let mut rollback = Rollback::default();
+        file.publish(&mut rollback)?;
         rollback.disarm();
         Ok(())
     }

@@ -20,6 +20,15 @@ const FILES_PER_THREAD: usize = 32;
 /// Runs `step` for every item, in any order. A failure does not stop the other items, and one of the errors is
 /// returned.
 pub(super) fn for_each<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    on_threads(items.len().div_ceil(FILES_PER_THREAD), items, step)
+}
+
+/// Like [`for_each`], for a step that is worth a thread for each item. Syncs that overlap share a flush of the disk.
+pub(super) fn for_each_slow<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
+    on_threads(items.len(), items, step)
+}
+
+fn on_threads<T: Sync>(threads: usize, items: &[T], step: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mut result = Ok(());
@@ -31,7 +40,7 @@ pub(super) fn for_each<T: Sync>(items: &[T], step: impl Fn(&T) -> Result<()> + S
         result
     };
 
-    let threads = items.len().div_ceil(FILES_PER_THREAD).min(MAX_THREADS);
+    let threads = threads.min(MAX_THREADS);
     thread::scope(|scope| {
         // The calling thread works too, so start one thread fewer. If a thread cannot be started, the other threads do
         // its share of the work.

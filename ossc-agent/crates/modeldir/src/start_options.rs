@@ -100,6 +100,9 @@ pub struct StartOptions {
     /// Whether large files go into memory ([`ModelFiles::stand_in`](crate::ModelFiles::stand_in)), and so need no space
     /// on the disk.
     pub in_memory: bool,
+    /// Whether a complete file may get its name before it is synced, at the risk of zeros after a power loss. An update
+    /// is synced all the same.
+    pub skips_sync: bool,
 }
 
 impl StartOptions {

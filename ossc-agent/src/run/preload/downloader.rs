@@ -392,6 +392,10 @@ impl DownloadObserver for Observer<'_, '_> {
         }
     }
 
+    fn verified(&mut self, object: &Object) {
+        self.completed(object);
+    }
+
     fn completed(&mut self, object: &Object) {
         if let Some((server, _)) = &self.serving {
             server.release(object);

@@ -103,13 +103,14 @@ fn reply(socket: &OwnedFd, answer: u8) {
 
 /// Answers that this range has arrived, or the whole file if there is no range.
 ///
-/// For a file in memory, the answer includes a descriptor of the file.
+/// For a file in memory, or one whose name waits for the disk, the answer includes a descriptor of the file.
 ///
 /// Returns whether the request is finished, even if the answer was a failure. Returns false, and sends nothing, if the
 /// bytes were evicted from memory in the meantime.
 fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> bool {
-    // An anonymous file is a file in memory. The library opens any other file by its path.
-    if !file.is_anonymous() {
+    // The library opens a file on the disk by its path, unless it needs the whole file before that has its name.
+    let has_path = !file.is_anonymous() && (range.is_some() || file.is_visible());
+    if has_path {
         // For a whole file, closing the connection is the answer.
         if range.is_some() {
             reply(socket, READY);
@@ -122,7 +123,7 @@ fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> 
         return true;
     };
     let answer = match range {
-        _ if file.is_visible() && file.is_complete() => WHOLE_IN_MEMORY,
+        _ if file.is_released() && file.is_complete() => WHOLE_IN_MEMORY,
         Some(range) if file.ready().covers(range) => PART_IN_MEMORY,
         _ => return false,
     };
@@ -329,7 +330,7 @@ impl Server {
     fn serve_whole_file(&self, socket: OwnedFd, file: &File) {
         // Lock first, so that the file cannot be released between the check and the push.
         let mut waiting = lock(&self.waiting);
-        let is_answered = file.is_visible() && reply_with_bytes(&socket, file, None);
+        let is_answered = file.is_released() && reply_with_bytes(&socket, file, None);
         if !is_answered {
             let reader = Arc::new(HeldReader::new(socket, file, file.range(), &self.readers));
             tracing::debug!(event = "reader_held", file = %file.name(), "reader waits for the whole file");
@@ -349,7 +350,7 @@ impl Server {
         self.record(file);
     }
 
-    /// Releases the readers of a file that has replaced its placeholder, or that is complete in memory.
+    /// Releases the readers of a file that has replaced its placeholder, or that is complete without a name.
     pub(super) fn release(&self, object: &Object) {
         let Some(file) = self.model.find(&object.name) else { return };
         lock(&self.waiting).retain(|(id, reader)| {

@@ -29,6 +29,11 @@ pub trait DownloadObserver {
     /// An *update* replaces another version of the model. It makes none of the files visible until all are complete.
     fn started(&mut self, _load: &Load, _is_update: bool) {}
 
+    /// Called if programs may read a complete file whose name still waits for the disk ([`File::release`]).
+    ///
+    /// [`File::release`]: ossc_modeldir::File::release
+    fn verified(&mut self, _object: &Object) {}
+
     /// Called once a file is complete and visible to clients.
     fn completed(&mut self, _object: &Object) {}
 
@@ -40,9 +45,9 @@ pub trait DownloadObserver {
     /// `None` ends the download as interrupted. The future must be cancel safe.
     async fn next_demand(&mut self) -> Option<Vec<String>>;
 
-    /// Waits until ossc must stop copying a model from memory to the disk.
+    /// Waits until ossc must stop writing complete files to the disk.
     ///
-    /// Such a copy may continue after the program has exited. The future must be cancel safe.
+    /// That work may continue after the program has exited. The future must be cancel safe.
     async fn stopped(&mut self) {
         while self.next_demand().await.is_some() {}
     }

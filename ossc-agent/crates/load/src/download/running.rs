@@ -10,6 +10,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::time::{sleep, timeout};
+
 use super::early_copy::EarlyCopy;
 use super::observer::{DownloadMonitor, DownloadObserver};
 use super::publisher::Publisher;
@@ -24,31 +26,17 @@ use crate::layout::{count_unverified, has_blocks_on_disk};
 use crate::medium::Medium;
 use crate::pending_files::IdleTimeouts;
 use crate::rollback::UNKNOWN_PID;
-use crate::runtime::IDLE_TIMEOUT;
+use crate::runtime::{IDLE_TIMEOUT, TICK};
 use crate::setback;
 use ossc_base::{ByteSize, error_chain, millis};
 use ossc_fetch::{Event, LoadProgress};
-use ossc_modeldir::File;
+
 use ossc_peer::Peers;
 use ossc_spec::{LoadSpec, WaitMode};
 
 /// How long an interrupted download waits for the blocks in flight. The time is short, so that the download ends before
 /// a user presses Ctrl-C again.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Hands a complete file to the publisher, which decides when programs may see the file. Then tells the observer which
-/// files have become visible.
-fn publish(
-    publisher: &mut Publisher,
-    load: &Load,
-    file: &Arc<File>,
-    observer: &mut impl DownloadObserver,
-) -> Result<()> {
-    for file in publisher.add(load, file)? {
-        observer.completed(file.object());
-    }
-    Ok(())
-}
 
 /// A download whose files have been created or resumed.
 pub(super) struct RunningDownload {
@@ -87,7 +75,7 @@ impl RunningDownload {
         spec: &LoadSpec,
     ) -> Result<Download> {
         self.load.prioritize(demanded);
-        let mut publisher = Publisher::new(&self.load, spec);
+        let mut publisher = Publisher::new(&self.load, spec)?;
         if self.fills_only_memory() {
             // The disk already has all files. Publish them now, because other users and programs must find a complete
             // model.
@@ -136,9 +124,18 @@ impl RunningDownload {
         {
             if let Some(file) = self.load.pending.on_event(event) {
                 // The download is already interrupted, and the next load publishes the file if this fails.
-                publish(&mut publisher, &self.load, &file, observer).ok();
+                publisher.add(&self.load, &file, observer).ok();
             }
         }
+
+        // Complete files get their names even if the download is not complete. If that fails, the next load does it.
+        let stored = self.wait_for_disk(&mut publisher, observer);
+        match &result {
+            Ok(true) => drop(stored),
+            Ok(false) => drop(timeout(DRAIN_TIMEOUT, stored).await),
+            Err(_) => drop(stored.await),
+        }
+        drop(publisher);
 
         let has_all_files = matches!(result, Ok(true));
         if has_all_files && let Some(peers) = &self.load.peers {
@@ -203,6 +200,24 @@ impl RunningDownload {
         self.load.medium == Medium::Memory && self.load.is_stored()
     }
 
+    /// Publishes the complete files as the disk stores them. Returns false if the observer stops that.
+    async fn wait_for_disk(
+        &self,
+        publisher: &mut Publisher,
+        observer: &mut impl DownloadObserver,
+    ) -> Result<bool> {
+        while publisher.awaits_disk(&self.load) {
+            tokio::select! {
+                biased;
+                synced = publisher.next_sync() => synced?,
+                () = observer.stopped() => return Ok(false),
+                () = sleep(TICK) => publisher.release(/* min_bytes */ 0, observer),
+            }
+            publisher.show_synced(&self.load, observer)?;
+        }
+        Ok(true)
+    }
+
     /// Runs the event loop, and returns whether every file is complete.
     async fn fetch(
         &mut self,
@@ -213,7 +228,7 @@ impl RunningDownload {
     ) -> Result<bool> {
         // Publish the files that need no download.
         for file in self.load.pending.others() {
-            publish(publisher, &self.load, file, observer)?;
+            publisher.add(&self.load, file, observer)?;
         }
 
         let began = Instant::now();
@@ -235,6 +250,10 @@ impl RunningDownload {
                     Some(names) => self.load.prioritize(&names),
                     None => return Ok(false),
                 },
+                synced = publisher.next_sync() => {
+                    synced?;
+                    publisher.show_synced(&self.load, observer)?;
+                }
                 event = self.load.next_event() => match event {
                     LoadEvent::Cancelled => return Ok(false),
                     LoadEvent::Fetch(event) => {
@@ -243,20 +262,26 @@ impl RunningDownload {
                         }
                         if let Some(file) = self.load.pending.on_event(event) {
                             self.load.trace.record_file(&file);
-                            publish(publisher, &self.load, &file, observer)?;
+                            publisher.add(&self.load, &file, observer)?;
                         }
                     }
                     LoadEvent::Tick => {
                         self.load.pending.check(&self.load.fetcher, self.timeouts)?;
+                        publisher.show_synced(&self.load, observer)?;
+                        publisher.release(/* min_bytes */ 0, observer);
                         monitor.progressed(&self.load);
                     }
                 },
             }
         }
 
-        for file in publisher.finish(&self.load, spec).await? {
-            observer.completed(file.object());
+        publisher.add_last(&self.load, spec, observer).await?;
+        let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
+        let is_stored = self.wait_for_disk(publisher, observer).await?;
+        if !is_stored {
+            return Ok(false);
         }
+        publisher.finish(&self.load, spec).await?;
         self.load.trace.record_completion();
 
         // A load to the disk is done. A load into memory continues, to copy its files to the disk.
@@ -265,7 +290,6 @@ impl RunningDownload {
         }
 
         monitor.fetched();
-        let download = Transfer { bytes: self.load.progress().fetched, time: began.elapsed() };
         write_behind::run(&mut self.load, spec, download, early_copy, observer).await
     }
 }

@@ -9,8 +9,11 @@
 
 use std::cell::Cell;
 use std::collections::HashSet;
+use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::Path;
+
+use nix::unistd::syncfs;
 
 use super::result::Download;
 use crate::destination::Destination;
@@ -23,9 +26,9 @@ use crate::start::Readers;
 use ossc_base::Object;
 use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions};
+use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions, UsageLock};
 use ossc_origin::Client;
-use ossc_spec::LoadSpec;
+use ossc_spec::{LoadSpec, WaitMode};
 
 /// The [`Readers`] of a download. No reader is blocked, because programs see only complete files.
 #[derive(Debug, Default)]
@@ -70,7 +73,7 @@ impl Readers for Ungated {
         // sync the file to the disk.
         let needs_load = |condition| match condition {
             Condition::Complete { durable, .. } => {
-                has_cold_files || serves_peers || (spec.sync_at_exit && !durable)
+                has_cold_files || serves_peers || (must_sync(spec) && !durable)
             }
             condition => condition == Condition::Unsynced,
         };
@@ -101,7 +104,11 @@ impl Readers for Ungated {
         }
         if let Some(hub) = &listing.hub {
             // Point the cache's revision to the cached files. The list of newly loaded files is empty.
+            let earlier_commit = destination.version();
             hub.show(&[])?;
+            if must_sync(spec) && (is_changed || destination.version() != earlier_commit) {
+                sync_file_system(&hub.cache.folder)?;
+            }
         }
 
         let model_dir = destination.visible_dir(listing.hub.as_ref());
@@ -153,8 +160,18 @@ async fn unverified_if_complete(
     on_thread(move || ossc_modeldir::compare_read_only(&model_dir, &objects)).await
 }
 
-/// The number of unverified files, if the ready files prove that every object's file is complete and visible. With
-/// `--fsync`, each file must also have been synced to the disk.
+fn sync_file_system(folder: &Path) -> Result<()> {
+    let synced = File::open(folder).and_then(|folder| Ok(syncfs(folder)?));
+    Ok(synced.map_err(ossc_modeldir::Error::io("sync the file system of", folder))?)
+}
+
+/// Whether files that an earlier load has left unsynced must be synced now. The program of `run` does not wait for that.
+fn must_sync(spec: &LoadSpec) -> bool {
+    spec.sync_at_exit && spec.wait_mode == WaitMode::User
+}
+
+/// The number of unverified files, if the ready files prove that every object's file is complete and visible, and
+/// synced if it [must be](must_sync).
 fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) -> Option<usize> {
     let found = ossc_modeldir::inspect(model_dir, spec.key_prefix(), listing.objects.clone()).ok()?;
 
@@ -164,9 +181,16 @@ fn unverified_if_recorded(spec: &LoadSpec, model_dir: &Path, listing: &Listing) 
         let Completeness::Complete { verified, durable } = file.state else { return None };
 
         let is_current = file.object.size == object.size && file.object.etag == object.etag;
-        let needs_sync = spec.sync_at_exit && !durable;
-        if needs_sync || !is_current || !file.is_visible() {
+        if !is_current || !file.is_visible() {
             return None;
+        }
+
+        // A load also records the sync. Where no load can run, as beside an agent, the sync alone has to do.
+        if must_sync(spec) && !durable {
+            if other_users::is_writable(model_dir) && !UsageLock::is_held(model_dir) {
+                return None;
+            }
+            File::open(&file.path).and_then(|file| file.sync_all()).ok()?;
         }
         if !verified && object.size > 0 {
             unverified += 1;

@@ -149,7 +149,8 @@ impl File {
         if let Some(anonymous) = &self.anonymous {
             anonymous.was_opened.store(true, Ordering::Relaxed);
         }
-        fs::File::open(procfs::fd_path(self.kept()))
+        let file = self.open()?;
+        fs::File::open(procfs::fd_path(&*file))
     }
 
     /// Whether a program has opened this anonymous file since the last call, or still has it open.
@@ -238,6 +239,11 @@ impl File {
         // `stored` is still incomplete if the copy was cancelled.
         if stored.is_complete() {
             self.set_repairs_copy(false);
+            if stored.is_unsynced() {
+                stored.persist()?;
+                let never_cancelled = AtomicBool::new(false);
+                stored.make_durable(/* synced */ false, &never_cancelled)?;
+            }
             stored.publish_unless_edited()?;
             if let Some(anonymous) = &self.anonymous {
                 anonymous.is_stored.store(true, Ordering::Relaxed);
@@ -247,11 +253,11 @@ impl File {
         Ok(())
     }
 
-    /// Publishes this file, which is the copy on the disk.
+    /// Publishes this file, whose bytes programs may have read already.
     ///
     /// Until now, a symbolic link has held the file's name. A program may have replaced that link with its own file, as
-    /// `sed -i` does. The program's file then stays, and this copy is discarded.
-    fn publish_unless_edited(&self) -> Result<()> {
+    /// `sed -i` does. The program's file then stays, and this file is discarded.
+    pub(crate) fn publish_unless_edited(&self) -> Result<()> {
         let mut rollback = Rollback::default();
         match self.publish(&mut rollback) {
             Err(Error::PathOccupied { .. }) => {

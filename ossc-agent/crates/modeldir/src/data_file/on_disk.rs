@@ -35,7 +35,7 @@ use ossc_sys::{file, lease};
 
 /// The number of bytes that `write_back` flushes from the page cache to the disk in one step. A slow disk needs a few
 /// hundred milliseconds for one step.
-pub(super) const WRITEBACK_STEP: usize = 32 << 20;
+pub(crate) const WRITEBACK_STEP: usize = 32 << 20;
 
 /// The work that is still needed to bring a file's state on the disk up to date with its state in memory.
 #[derive(Debug)]
@@ -226,9 +226,16 @@ impl File {
     }
 
     /// Whether the file is complete, but not synced to its disk yet.
-    pub(crate) fn is_unsynced(&self) -> bool {
+    #[must_use]
+    pub fn is_unsynced(&self) -> bool {
         let completion = self.lock().completion;
         self.is_on_disk() && completion.is_some_and(|completion| !completion.durable)
+    }
+
+    /// Like [`Self::is_unsynced`], but never waits for the disk. A file whose sync is being recorded counts as unsynced.
+    pub(crate) fn may_be_unsynced(&self) -> bool {
+        let is_durable = |disk: &DiskState| disk.completion.is_some_and(|completion| completion.durable);
+        self.is_on_disk() && !self.disk.try_lock().is_ok_and(|disk| is_durable(&disk))
     }
 
     /// Whether [`Self::persist`] has to write the ready file or remove its temporary files.
@@ -322,9 +329,10 @@ impl File {
     /// `synced` means that the caller has synced the whole file system since the file became complete. This function
     /// then syncs nothing itself. So the caller must sync the file system once more, to store the updated ready file.
     pub(crate) fn make_durable(&self, synced: bool, is_cancelled: &AtomicBool) -> Result<()> {
-        let (Some(completion), generation) = (self.lock().completion, self.generation()) else {
+        let generation = self.generation();
+        if !self.is_complete() {
             return Ok(());
-        };
+        }
 
         // Sync without holding the lock, because the sync waits for the disk.
         let opened = self.open().context("open", &self.path)?;
@@ -344,6 +352,8 @@ impl File {
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }
+
+        let Some(completion) = disk.completion else { return Ok(()) };
 
         let _recording = lock(&self.record.writer);
         let was_dirty = self.record.set_dirty(true);
@@ -377,6 +387,13 @@ impl File {
             file::write_back(&*self.open()?, step)?;
         }
         Ok(())
+    }
+
+    /// Flushes ready blocks from the page cache to the disk. If the disk lost bytes, no block of the file is ready.
+    pub(crate) fn write_back_blocks(&self, range: ByteRange) -> Result<()> {
+        // The file may be moving to its visible name. Its final sync covers these blocks, and reports a lasting error.
+        let Ok(opened) = self.open() else { return Ok(()) };
+        file::write_back(&opened, range).map_err(|source| self.mark_lost(&mut self.lock(), source))
     }
 
     /// Syncs the written bytes to the disk and drops them from the page cache. If the disk lost bytes, no block of the

@@ -136,6 +136,7 @@ impl Start {
             aside,
             is_sync_cancelled: AtomicBool::new(false),
             needs_sync: AtomicBool::new(false),
+            skips_sync: self.options.skips_sync,
             owner: self.options.owner,
         })
     }

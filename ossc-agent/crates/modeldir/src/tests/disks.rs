@@ -5,6 +5,7 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::fcntl::{FallocateFlags, fallocate};
 use tempfile::TempDir;
 
-use super::super::{Config, Error, File, ModelFiles};
+use super::super::{Config, Error, File, ModelFiles, StartOptions, Syncer, open};
 use super::scratch::{
     B, BOOT, Mount, block_bytes, blocks, complete, fill_block, object, ready_blocks_are_right, version,
 };
@@ -394,4 +395,45 @@ fn overflow_that_the_disk_lost_is_not_complete() {
     let error = model_files.persist().unwrap_err();
     assert!(matches!(error, Error::Lost { .. }), "{error}");
     assert!(!file.is_complete() && file.ready().count() == 0 && !file.path().exists());
+}
+
+#[test]
+fn a_name_survives_a_power_loss_only_with_its_bytes() {
+    for file_system in ["ext4", "xfs"] {
+        for skips_sync in [false, true] {
+            let disk = Disk::new(file_system);
+            let config = Config { model_dir: disk.root().join("model"), block_size: None };
+            let options = StartOptions { skips_sync, ..StartOptions::default() };
+            let model_files = open::open(&config, vec![blocks("a", 3)], options, BOOT).unwrap();
+            let file = &model_files.files()[0];
+
+            complete(file);
+            let bytes: Vec<u8> = (0..3).flat_map(|block| block_bytes(file, block)).collect();
+            model_files.publish(FileId(0)).unwrap();
+            model_files.sync_folders().unwrap();
+
+            let disk = disk.lose_power(file_system, model_files);
+            let has_bytes = fs::read(disk.root().join("model/a")).unwrap() == bytes;
+            assert_eq!(has_bytes, !skips_sync, "{file_system}");
+        }
+    }
+}
+
+#[test]
+fn the_syncer_stores_each_file_while_others_are_incomplete() {
+    let disk = Disk::new("ext4");
+    let config = Config { model_dir: disk.root().join("model"), block_size: None };
+    let objects = vec![blocks("a", 3), blocks("b", 3)];
+    let model_files = Arc::new(ModelFiles::open_in_boot(&config, objects, BOOT).unwrap());
+    let (reports, synced) = mpsc::channel();
+    let syncer = Syncer::start(&model_files, move |report| reports.send(report).unwrap()).unwrap();
+
+    for file in model_files.files() {
+        assert!(!model_files.is_stored());
+        complete(file);
+        syncer.wake();
+        synced.recv().unwrap().unwrap();
+        assert!(!file.is_unsynced());
+    }
+    assert!(model_files.is_stored());
 }
