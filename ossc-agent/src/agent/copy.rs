@@ -8,17 +8,20 @@
 //! does not need the copy.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use nix::fcntl::OFlag;
+
 use ossc_base::{ByteSize, error_chain, millis};
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_modeldir::{CopyError, File, FinalizeOutcome, Location, ModelFiles, StartOptions};
-use ossc_sys::file::{AlignedBuffer, FileSystem};
+use ossc_sys::file::{AlignedBuffer, FileSystem, modes, open_with_flags};
 use ossc_sys::privileges;
 
 /// Number of writer threads. Each writes one block at a time.
@@ -201,7 +204,15 @@ fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> 
     let objects: Vec<_> = model.files().iter().map(|file| file.object().clone()).collect();
     let block_size = model.files().first().map(|file| file.layout().block_size());
 
-    ossc_sys::file::create_public_dirs(directory, |_| ())?;
+    // A new copy is no more open than the model directory.
+    let is_new = !directory.exists();
+    modes::create_dirs(directory, |_| ())?;
+    if is_new {
+        let folder = open_with_flags(directory, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW)?;
+        let closed_bits = !fs::metadata(model.model_dir())?.mode() & 0o077;
+        modes::set_mode(&folder, folder.metadata()?.mode() & !closed_bits)?;
+    }
+
     let file_system = FileSystem::of(fs::File::open(directory)?)?;
     if !file_system.is_disk() {
         let why = format!("the copy directory must be on a disk, but is on {}", file_system.name());

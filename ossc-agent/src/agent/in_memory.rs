@@ -15,7 +15,7 @@ use super::Error;
 use super::dependents::{self, END_TIMEOUT};
 use ossc_base::ByteSize;
 use ossc_modeldir::model_link;
-use ossc_sys::file::{FileSystem, create_public_dirs};
+use ossc_sys::file::{FileSystem, modes};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::{memory, tmpfs};
 
@@ -56,7 +56,7 @@ impl TmpfsModelDir {
             None => {
                 // We do not need to know which parent directories were created.
                 let on_created = |_: &Path| {};
-                create_public_dirs(model_dir, on_created).map_err(io_error("create", model_dir))?;
+                modes::create_dirs(model_dir, on_created).map_err(io_error("create", model_dir))?;
                 File::open(model_dir).map_err(io_error("create", model_dir))?
             }
         };

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nix::fcntl::OFlag;
-use nix::sys::stat::{Mode, fchmod, mkdirat};
+use nix::sys::stat::{Mode, mkdirat};
 
 use crate::error::Result;
 
@@ -23,7 +23,7 @@ use ossc_hub_cache::HubFiles;
 pub use ossc_hub_cache::release_abandoned_cache as release_abandoned;
 use ossc_modeldir::{ModelFiles, Owner};
 use ossc_spec::{HubCache, LoadSpec};
-use ossc_sys::file::{open_beneath, open_with_flags};
+use ossc_sys::file::{modes, open_beneath, open_with_flags};
 
 /// The folder in the state directory that holds the empty model directories of [`Destination::CompleteCache`].
 const UNUSED_MODEL_DIRS: &str = "complete-models";
@@ -216,7 +216,7 @@ pub fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
             break;
         }
 
-        let mode = Mode::from_bits_truncate(0o755);
+        let mode = Mode::from_bits_truncate(0o777);
         mkdirat(&folder, part, mode)?;
         folder = open_beneath(folder.as_fd(), part.as_ref(), OFlag::O_RDONLY | OFlag::O_DIRECTORY, mode)?;
 
@@ -224,10 +224,11 @@ pub fn create_for(owner: Owner, path: &Path) -> io::Result<()> {
         // A setgid folder is shared by a group, so the new folder keeps that group and its write permission.
         let is_shared = inherited.contains(Mode::S_ISGID);
         if is_shared {
-            fchmod(&folder, mode | inherited)?;
+            if inherited.contains(Mode::S_IWGRP) {
+                modes::share_with_group(&folder)?;
+            }
             fchown(&folder, Some(owner.user), None)?;
         } else {
-            fchmod(&folder, mode)?;
             fchown(&folder, Some(owner.user), Some(owner.group))?;
         }
     }

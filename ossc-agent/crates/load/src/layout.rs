@@ -10,8 +10,7 @@
 //! library of a model hub looks for files there before it downloads them.
 
 use std::collections::HashSet;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -38,6 +37,7 @@ use ossc_modeldir::{
 use ossc_origin::{Client, Observers};
 use ossc_peer::Peers;
 use ossc_spec::LoadSpec;
+use ossc_sys::file::modes;
 
 /// The descriptors that a load needs in addition to those of its files: for sockets, the fanotify events of blocked
 /// readers, eBPF programs and the log.
@@ -345,11 +345,16 @@ fn start_peers(
     }
 }
 
-/// Sets the mode of the files that are executable at their source.
+/// Lets all who may read a new file execute it, if it is executable at its source.
 fn mark_executables(stored: &ModelFiles, client: &Client) {
-    for file in stored.files().iter().filter(|file| client.is_executable(file.object())) {
+    let new_files = stored.files().iter().filter(|file| !file.is_visible());
+    for file in new_files.filter(|file| client.is_executable(file.object())) {
+        let marked = file.open().and_then(|file| {
+            let mode = file.metadata()?.mode();
+            modes::set_mode(&file, mode | (mode & 0o444) >> 2)
+        });
         // Some file systems dictate the mode, so an error is ignored.
-        file.open().and_then(|file| file.set_permissions(Permissions::from_mode(0o555))).ok();
+        marked.ok();
     }
 }
 

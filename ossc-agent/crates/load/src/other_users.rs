@@ -16,16 +16,14 @@ use nix::errno::Errno;
 use nix::unistd::{AccessFlags, Uid, eaccess, geteuid};
 
 use crate::error::Error;
-use ossc_modeldir::{Error as DirError, STATE_DIR, UsageLock};
+use ossc_modeldir::{Error as DirError, FINISHED_BITS, STATE_DIR, UsageLock};
 
-/// Mode bit that lets other users enter a state directory. It is set when the load is complete.
-const OPEN_TO_OTHERS: u32 = 0o001;
 /// How often to poll another download.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a load started but did not complete.
 pub fn is_unfinished(model_dir: &Path) -> bool {
-    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & OPEN_TO_OTHERS == 0)
+    fs::metadata(model_dir.join(STATE_DIR)).is_ok_and(|state| state.mode() & FINISHED_BITS == 0)
 }
 
 /// Whether the directory contains weights, and has no unfinished load that could have put them there.
@@ -52,7 +50,8 @@ pub fn is_abandoned(model_dir: &Path) -> bool {
 /// Only that user can then reach the agent's socket, which is in the state directory.
 pub fn is_loaded_by_other_user(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
-    owner_of(&state).is_some_and(|owner| owner != geteuid()) && fs::read_dir(state).is_err()
+    let has_other_owner = owner_of(&state).is_some_and(|owner| owner != geteuid());
+    has_other_owner && is_unfinished(model_dir) && fs::read_dir(state).is_err()
 }
 
 /// Whether a load of this user was killed before it cleaned up its state directory, and this process may do the

@@ -30,7 +30,7 @@ use nix::unistd::{UnlinkatFlags, geteuid, linkat, unlinkat};
 use sha2::{Digest, Sha256};
 
 use super::dir::{remove_if_exists, state_dir};
-use ossc_base::text::hex;
+
 use ossc_sys::{procfs, unix_socket};
 
 /// The number of random bytes in a client's address. It is large enough that the address cannot be guessed.
@@ -105,7 +105,7 @@ impl ControlSocket {
     fn connect_with_proof(self, dir: &fs::File) -> io::Result<OwnedFd> {
         let mut random = [0; ADDRESS_BYTES];
         fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
-        let address = hex(&random);
+        let address = hex::encode(random);
         let proof = self.proof_name(address.as_bytes());
 
         let client = socket::socket(AddressFamily::Unix, self.kind, SockFlag::SOCK_CLOEXEC, None)?;
@@ -161,7 +161,7 @@ impl ControlSocket {
     /// The name of the proof link for the client with this address. The name contains only a hash, so that listing the
     /// directory does not reveal the address.
     fn proof_name(self, address: &[u8]) -> String {
-        format!("{}.{}", self.name, hex(&Sha256::digest(address)))
+        format!("{}.{}", self.name, hex::encode(Sha256::digest(address)))
     }
 
     /// Removes the socket, if it exists.

@@ -424,7 +424,7 @@ impl File {
         // a visible file needs no write access.
         let opened = if self.is_visible() {
             model.open_read_only(&self.name)
-        } else if self.is_unchangeable {
+        } else if self.is_unchangeable || self.is_complete() {
             state.open_data_read_only(&self.name)
         } else {
             state.open_data(&self.name)

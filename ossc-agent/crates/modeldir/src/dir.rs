@@ -7,11 +7,11 @@
 //!
 //! ossc keeps its own records in the model directory's *state directory*, `.ossc`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+
 use std::path::Path;
 
 use nix::dir::Dir;
@@ -19,10 +19,10 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
+use walkdir::{DirEntry, WalkDir};
 
 use super::object_path::STATE_DIR;
-use ossc_sys::file::{self, FileStat};
-use ossc_sys::procfs::fd_path;
+use ossc_sys::file::{self, FileStat, modes};
 
 /// The suffix of a placeholder's target.
 ///
@@ -85,16 +85,14 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             // Only `O_PATH` is sure to work here. The keeper, the process that guards incomplete files while ossc
-            // restarts, may have removed all permissions. fchmod(2) does not accept an `O_PATH` descriptor, so the mode
-            // is changed through the descriptor's path in /proc.
+            // restarts, may have removed all permissions.
             let found = open(OFlag::O_PATH)?;
             let stat = FileStat::of(&found)?;
             if !stat.is_file {
                 return Err(error);
             }
 
-            let path = fd_path(&found);
-            let set_mode = |mode| fs::set_permissions(&path, fs::Permissions::from_mode(mode));
+            let set_mode = |mode| modes::set_mode(&found, mode);
             set_mode(stat.mode | (Mode::S_IRUSR | Mode::S_IWUSR).bits())?;
             let opened = open(OFlag::O_RDWR);
             set_mode(stat.mode)?;
@@ -107,10 +105,15 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
 /// Ignores a refused change of mode, unless `is_required` is true.
 ///
 /// A network share or a Windows file system may take all modes from its mount options, and refuse to change them.
-pub(super) fn ignore_refused_chmod(result: nix::Result<()>, is_required: bool) -> io::Result<()> {
-    match result {
-        Err(error) if !is_required && is_unsupported(error) => Ok(()),
-        result => Ok(result?),
+pub(super) fn ignore_refused_chmod(
+    result: Result<(), impl Into<io::Error>>,
+    is_required: bool,
+) -> io::Result<()> {
+    let is_refusal =
+        |error: &io::Error| error.raw_os_error().map(Errno::from_raw).is_some_and(is_unsupported);
+    match result.map_err(Into::into) {
+        Err(error) if !is_required && is_refusal(&error) => Ok(()),
+        result => result,
     }
 }
 
@@ -158,24 +161,9 @@ pub(super) fn find_foreign(root: &Path, is_listed: impl Fn(&str) -> bool) -> Vec
 /// The relative paths of all files below `root`, except those in the state directory. Unreadable directories are
 /// skipped.
 pub fn all_files(root: &Path) -> impl Iterator<Item = String> {
-    // A stack of the directories that remain. Each call of the closure lists one of them.
-    let mut directories = vec![String::new()];
-    let next_directory = move || {
-        let directory = directories.pop()?;
-        let mut names = Vec::new();
-        let Ok(entries) = fs::read_dir(root.join(&directory)) else { return Some(names) };
-        for entry in entries.filter_map(Result::ok) {
-            let name = format!("{directory}{}", entry.file_name().to_string_lossy());
-            if name == STATE_DIR {
-                continue;
-            }
-            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                directories.push(name + "/");
-            } else {
-                names.push(name);
-            }
-        }
-        Some(names)
-    };
-    std::iter::from_fn(next_directory).flatten()
+    let is_state_dir = |entry: &DirEntry| entry.depth() == 1 && entry.file_name() == STATE_DIR;
+    let entries = WalkDir::new(root).min_depth(1).into_iter().filter_entry(move |entry| !is_state_dir(entry));
+
+    let files = entries.flatten().filter(|entry| !entry.file_type().is_dir());
+    files.filter_map(move |entry| Some(entry.path().strip_prefix(root).ok()?.to_string_lossy().into_owned()))
 }

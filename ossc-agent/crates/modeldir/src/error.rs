@@ -158,6 +158,12 @@ pub enum Error {
          hint: start without --offline"
     )]
     DamagedReadyFile { path: PathBuf },
+    /// Root's umask closes a new entry to the user who has to read it, and no access control list can be set.
+    #[error(
+        "cannot let the program's user read {path:?}; \
+         hint: mount the file system with the option acl, or use umask 022 in a private folder"
+    )]
+    ClosedToReader { path: PathBuf, source: io::Error },
     /// Bytes of the model could not be written.
     #[error("cannot write {path:?} at byte {offset}")]
     Write { path: PathBuf, offset: u64, source: io::Error },

@@ -107,7 +107,7 @@ pub use reclaim::space_for_files;
 pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
-pub use state_dir::{INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};
+pub use state_dir::{FINISHED_BITS, INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};
 pub use syncer::Syncer;
 pub use unpacked::{UnpackedFile, UnpackedFiles, layer_index, listed_version, read_unpacked};
 pub use verifier::{Hasher, digest_of};

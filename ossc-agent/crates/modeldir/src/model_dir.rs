@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex};
 use crc_fast::{CrcAlgorithm, checksum};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::sys::stat::{Mode, fchmod, mkdirat};
+use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{Gid, UnlinkatFlags, fchown, getegid, geteuid, getgroups, syncfs, unlinkat};
 
 use super::dir::{
@@ -34,15 +34,11 @@ use super::object_path::{ObjectPath, STATE_DIR};
 use super::ready_file::Identity;
 use super::rollback::Rollback;
 use ossc_base::lock;
-use ossc_sys::file::{self, FileStat, FileSystem};
+use ossc_sys::file::{self, FileStat, FileSystem, modes};
 use ossc_sys::procfs::fd_path;
 
-/// The mode of the subdirectories for object keys that contain a slash. Every user may read these directories, and
-/// only their owner may change them.
-const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-/// Mode of the subdirectories in a team's model directory. The set-group-ID bit makes new entries inherit the group
-/// (inode(7)).
-pub(super) const TEAM_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o2775);
+/// The mode of the subdirectories for object keys that contain a slash, before the umask.
+const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o777);
 
 /// The open model directory.
 #[derive(Debug)]
@@ -55,6 +51,10 @@ pub(super) struct ModelDir {
     data_suffix: String,
     /// See [`Self::shared_with_team`].
     is_team: bool,
+    /// See [`Self::with_reader`].
+    reader: Option<u32>,
+    /// The folders that [`Self::open`] has created.
+    created: Vec<PathBuf>,
 }
 
 /// A file or directory that was found under a name.
@@ -95,12 +95,14 @@ impl ModelDir {
         let model = match root {
             Some(root) => Self::from_root(root, path.clone())?,
             None => {
+                let mut created = Vec::new();
                 let undo = |directory: &Path| {
                     let directory = directory.to_owned();
+                    created.push(directory.clone());
                     rollback.push(move || fs::remove_dir(directory));
                 };
-                file::create_public_dirs(&path, undo).context("create directory", &path)?;
-                Self::open_existing(&path)?
+                modes::create_dirs(&path, undo).context("create directory", &path)?;
+                Self { created, ..Self::open_existing(&path)? }
             }
         };
 
@@ -125,6 +127,8 @@ impl ModelDir {
             own_files: Arc::default(),
             data_suffix: String::new(),
             is_team: false,
+            reader: None,
+            created: Vec::new(),
         };
 
         if !model.is_local() {
@@ -140,6 +144,29 @@ impl ModelDir {
     /// as root never shares its entries, because a member could then use hard links to redirect root's writes.
     pub(super) fn shared_with_team(self) -> Self {
         Self { is_team: self.team().is_some() && !geteuid().is_root(), ..self }
+    }
+
+    /// Lets a user read the new entries, which belong to root while an agent guards them, whatever the umask is.
+    pub(super) fn with_reader(self, reader: Option<u32>) -> Result<Self> {
+        let model = Self { reader, ..self };
+        for path in &model.created {
+            let folder =
+                file::open_with_flags(path, OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW).context("open", path)?;
+            model.admit_reader(&folder, path)?;
+        }
+        Ok(model)
+    }
+
+    /// See [`Self::with_reader`].
+    pub(super) fn reader(&self) -> Option<u32> {
+        self.reader
+    }
+
+    /// Lets the [reader](Self::with_reader) read a new entry. `path` is for messages.
+    pub(super) fn admit_reader(&self, entry: &File, path: &Path) -> Result<()> {
+        let Some(reader) = self.reader else { return Ok(()) };
+        modes::admit_reader(entry, reader)
+            .map_err(|source| Error::ClosedToReader { path: path.to_owned(), source })
     }
 
     /// The group of the directory, if that is a team.
@@ -231,6 +258,11 @@ impl ModelDir {
     /// writing.
     pub(super) fn data_suffix(&self) -> &str {
         &self.data_suffix
+    }
+
+    /// The user who owns the directory.
+    pub(super) fn owner(&self) -> Option<u32> {
+        self.root.metadata().ok().map(|metadata| metadata.uid())
     }
 
     /// The absolute path of the model directory.
@@ -379,13 +411,12 @@ impl ModelDir {
                 .map_err(|error| self.lookup_error(name, "open the directory of", error))?;
 
             if is_new {
-                // Set the mode explicitly, because the umask may have removed permissions that readers need.
-                let mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE };
-                ignore_refused_chmod(
-                    self.pass_group_on(&parent).and(fchmod(&*parent, mode)),
-                    self.is_local(),
-                )
-                .context("set the mode of", &path)?;
+                self.admit_reader(&parent, &path)?;
+            }
+            if is_new && self.is_team {
+                ignore_refused_chmod(self.pass_group_on(&parent), self.is_local())
+                    .context("set the group of", &path)?;
+                modes::share_with_group(&parent).context("set the mode of", &path)?;
             }
         }
         Ok(())

@@ -36,7 +36,7 @@ use super::rollback::{Rollback, UndoStep};
 use super::state_dir::Owner;
 use super::{model_link, parallel, placeholder};
 use ossc_base::{FileId, lock, natural_order};
-use ossc_sys::file::AlignedBuffer;
+use ossc_sys::file::{AlignedBuffer, modes};
 
 /// Maximum number of complete files that are synced one by one. With more files, the whole file system is synced.
 ///
@@ -640,6 +640,8 @@ impl ModelFiles {
         let team = model.team();
         let owner = Owner { group: team.unwrap_or(owner.group), ..owner };
         let is_team = team.is_some();
+        // The team may replace the model's files and folders only if the umask lets it read them.
+        let is_shared = is_team && modes::masked(libc::S_IRGRP) != 0;
 
         // `chown` skips a file with unexpected hard links, so count the links that belong to the model.
         let link_counts = count_names(self.files.iter().map(|file| file.inode().ino));
@@ -651,11 +653,11 @@ impl ModelFiles {
                     if let Ok(entry) = open_path(model.root(), directory)
                         && entry.metadata()?.is_dir()
                     {
-                        owner.chown(&entry, /* link_count */ 1, is_team)?;
+                        owner.chown(&entry, /* link_count */ 1, is_shared)?;
                     }
                 }
                 // Skip an incomplete file, because programs may still have it open.
-                if file.is_complete() { owner.chown(&*file.open()?, link_count, is_team) } else { Ok(()) }
+                if file.is_complete() { owner.chown(&*file.open()?, link_count, is_shared) } else { Ok(()) }
             };
             chown_file_and_folders().context("change the owner of", file.path())?;
         }

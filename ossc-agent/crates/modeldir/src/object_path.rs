@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 
 use super::error::{Error, Result};
 use super::file_role::FileRole;
-use ossc_base::text::hex;
+
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 
 /// The directory below the model directory in which `ModelFiles` keeps its state. No object's name may begin with
@@ -87,7 +87,7 @@ impl ObjectPath {
     /// The state directory uses the hash as the name of two files: the object's data while it is hidden, and the record
     /// of its downloaded blocks.
     pub(super) fn hash(&self) -> String {
-        hex(&self.hash)
+        hex::encode(self.hash)
     }
 }
 

@@ -38,6 +38,7 @@ use super::state_dir::{self, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
 use ossc_base::{BlockSize, Object};
 use ossc_sys::file;
+use ossc_sys::file::modes::Permissions;
 
 /// Location and block size of the model files.
 #[derive(Debug, Clone, Default)]
@@ -78,6 +79,8 @@ struct Start {
     is_takeover: bool,
     /// Keys of the objects that patterns leave out, by their names.
     excluded_keys: HashMap<String, String>,
+    /// The permissions of the files that this start replaces, by their names.
+    former_permissions: HashMap<ObjectPath, Permissions>,
     /// Size of all listed objects.
     total_bytes: u64,
     /// Block size of new files.
@@ -195,7 +198,12 @@ impl Start {
         let needs_no_gate = is_ungated || tree.files.is_empty();
         let model = ModelDir::open(&config.model_dir, options.directory.take(), needs_no_gate, rollback)?;
         // A download may share the directory with the other members of its Unix group.
-        let model = if is_ungated { model.shared_with_team() } else { model };
+        let model = if is_ungated {
+            model.shared_with_team()
+        } else {
+            let reader = options.reader(&model);
+            model.with_reader(reader)?
+        };
         let cache_epoch = model.cache_epoch_in(boot_id)?;
         let state = StateDir::open(&model, state_dir::LOCK_TIMEOUT, rollback)?;
         // Tell other processes that the lock belongs to a load, and so will be held for a long time.
@@ -226,6 +234,7 @@ impl Start {
             inherited: InheritedFds::new(std::mem::take(&mut options.inherited), &model)?,
             directories: Arc::new(Directories { model, state }),
             excluded_keys: options.excluded.drain(..).map(|object| (object.name, object.key)).collect(),
+            former_permissions: HashMap::new(),
             total_bytes,
             block_size: config.block_size.unwrap_or_else(|| BlockSize::for_model(total_bytes)),
             cache_epoch,

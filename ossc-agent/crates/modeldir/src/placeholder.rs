@@ -52,9 +52,7 @@ pub enum PlaceholderKind {
 pub fn enable_placeholders(model_dir: &Path) -> io::Result<()> {
     let state = state_dir(model_dir)?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT;
-    let marker = create_in(&state, ENABLED_MARKER, flags, Mode::S_IWUSR)?;
-    // Make the file readable, because other users may copy the directory of a complete model.
-    marker.set_permissions(Permissions::from_mode(0o644))
+    create_in(&state, ENABLED_MARKER, flags, Mode::from_bits_truncate(0o644)).map(drop)
 }
 
 /// Gives a group enough access that its processes can wait for the files of this user's download.

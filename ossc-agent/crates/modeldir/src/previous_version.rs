@@ -30,7 +30,7 @@ use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
-use super::state_dir::{self, DATA_MODE, Records};
+use super::state_dir::{self, Records};
 use ossc_sys::{file, procfs};
 
 /// The name of the file that lists the previous version during an update.
@@ -201,7 +201,7 @@ fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
         // proof that a load created it. But a power loss damages only a ready file that was just written, and only the
         // update wrote ready files. So a damaged ready file points to the update. In addition, the data file must be
         // marked as ours, or have the read-only mode of a loaded file.
-        let is_read_only = entry.stat.is_file && entry.stat.mode & !0o111 == DATA_MODE.bits();
+        let is_read_only = entry.stat.is_file && entry.stat.mode & 0o222 == 0;
         let belongs_to_update = damaged.contains(&name.hash()) && (entry.is_ours || is_read_only);
         if !belongs_to_update {
             return None;

@@ -8,13 +8,14 @@
 //! blocked.
 //!
 //! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] together describe the mode of a start. Any combination is
-//! possible. This module does no I/O.
+//! possible.
 
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
 use super::loaded::Location;
+use super::model_dir::ModelDir;
 use super::object_path::FileTree;
 use super::scope::{Relations, Scope};
 use super::state_dir::{Owner, Records};
@@ -110,6 +111,13 @@ impl StartOptions {
     /// disk.
     pub(super) fn may_update(&self) -> bool {
         self.role == DirectoryRole::Model && self.objects_from == ObjectsFrom::Listing
+    }
+
+    /// The user whose programs read the files that an agent creates in `model`, if that is known. A hub's cache serves
+    /// its owner.
+    pub(super) fn reader(&self, model: &ModelDir) -> Option<u32> {
+        let cache_owner = || model.owner().filter(|_| self.role == DirectoryRole::Staging);
+        self.owner.map(|owner| owner.user).or_else(cache_owner)
     }
 
     /// Which files of earlier loads this start may remove. `tree` is the new listing, and `records` are the

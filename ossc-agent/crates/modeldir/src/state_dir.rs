@@ -31,13 +31,13 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, RenameFlags, renameat, renameat2};
-use nix::sys::stat::fchmod;
+use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::geteuid;
 
 use self::access::Access;
 use self::layout::{
-    COMPARED_SUFFIX, EARLIER_SUFFIX, FILE_MODE, JOURNAL_SUFFIX, READY_DIR, SHARED_FILE_MODE,
-    TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory, read_whole,
+    COMPARED_SUFFIX, EARLIER_SUFFIX, FILE_MODE, JOURNAL_SUFFIX, READY_DIR, TEMPORARY_SUFFIX, WRONG_SUFFIX,
+    open_directory, read_whole,
 };
 use self::lock::Lock;
 use self::record::{is_aside, read_record};
@@ -54,8 +54,8 @@ use super::rollback::Rollback;
 use ossc_sys::file::FileStat;
 
 pub use self::access::Owner;
-pub use self::layout::INCOMING_DIR;
 pub(super) use self::layout::{DATA_MODE, earlier_name, is_earlier};
+pub use self::layout::{FINISHED_BITS, INCOMING_DIR};
 pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// The size of a page. A write of at most one page is never interrupted halfway.
@@ -651,7 +651,11 @@ pub(super) fn mark_wrong(model: &ModelDir, record: &ReadyRecord) -> io::Result<(
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL;
     let mut mark = create_in(&ready, &name, flags, FILE_MODE)?;
     mark.write_all(record.identity.to_text().as_bytes())?;
-    ignore_refused_chmod(fchmod(&mark, SHARED_FILE_MODE), model.is_local())?;
+    // Whoever may read the ready files may read the mark.
+    ignore_refused_chmod(
+        fchmod(&mark, Mode::from_bits_truncate(ready.metadata()?.mode() & 0o666)),
+        model.is_local(),
+    )?;
     // Give the mark to the directory's owner, because root may be verifying the download of another user.
     if geteuid().is_root() {
         fchown(&mark, Some(ready.metadata()?.uid()), None)?;

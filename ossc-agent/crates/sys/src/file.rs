@@ -10,6 +10,7 @@
 //! Every function returns the kernel's error unchanged. The caller adds the name of the file, and advice for the user.
 
 mod device;
+pub mod modes;
 mod write_speed;
 
 use std::ffi::CStr;
@@ -23,17 +24,18 @@ use std::time::SystemTime;
 
 use nix::errno::Errno;
 use nix::fcntl::{
-    FallocateFlags, OFlag, OpenHow, PosixFadviseAdvice, ResolveFlag, fallocate, open, openat2, posix_fadvise,
+    FallocateFlags, OFlag, OpenHow, PosixFadviseAdvice, ResolveFlag, fallocate, openat2, posix_fadvise,
 };
-use nix::sys::stat::{Mode, fchmod};
+use nix::sys::stat::Mode;
 use nix::sys::statfs::{self, FsType};
-use nix::unistd::{Whence, geteuid, lseek};
+use nix::unistd::{Whence, lseek};
 use rustix::fs::{AtFlags, StatxFlags, XattrFlags, fsetxattr, getxattr, statx};
 
 use super::pages::page_size;
 use crate::procfs::fd_path;
 use crate::wait::uninterrupted;
 pub use device::{device_instance, disk_stat_path};
+pub use modes::create_dirs as create_public_dirs;
 use ossc_base::ByteRange;
 pub use write_speed::measure_write_speed;
 
@@ -245,43 +247,6 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &Path, flags: OFlag, mode: Mode) 
         )),
         opened => Ok(opened?.into()),
     }
-}
-
-/// Creates a directory and its missing parents, so that every user can enter them whatever the umask is. Calls
-/// `on_created` for each new directory.
-pub fn create_public_dirs(path: &Path, mut on_created: impl FnMut(&Path)) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.exists()).collect();
-
-    for directory in missing.into_iter().rev() {
-        match fs::create_dir(directory) {
-            Ok(()) => on_created(directory),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-            Err(error) => return Err(error),
-        }
-
-        // Do not follow links, because the owner of the parent may have replaced the new directory with a link.
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let created = File::from(open(directory, flags, Mode::empty())?);
-
-        // If a group shares the parent directory, let that group write to the new directory as well, unless root
-        // creates it. The new directory already inherits the parent's set-group-ID bit (inode(7)).
-        let is_shared = !geteuid().is_root() && directory.parent().is_some_and(is_group_directory);
-        let mode = if is_shared { 0o2775 } else { 0o755 };
-        match fchmod(&created, Mode::from_bits_truncate(mode)) {
-            // The mount options of a network file system may dictate all modes, so a refused change is not an error.
-            Ok(()) | Err(Errno::EPERM | Errno::EACCES | Errno::EOPNOTSUPP | Errno::ENOSYS) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
-}
-
-/// Whether a group shares this directory: it is set-group-ID and writable by its group, but not sticky.
-fn is_group_directory(directory: &Path) -> bool {
-    let Ok(metadata) = directory.metadata() else { return false };
-    let has = |bit: u32| metadata.mode() & bit != 0;
-    has(libc::S_ISGID) && has(libc::S_IWGRP) && !has(libc::S_ISVTX)
 }
 
 /// Reserves disk space for the first `bytes` of a file.

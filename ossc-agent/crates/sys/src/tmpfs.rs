@@ -3,6 +3,7 @@
 //! The agent (the process that downloads a model) uses a tmpfs to keep a model in memory. It must tell its own mounts
 //! from those of the administrator. So it gives them the device name `ossc`, which the mount table calls the *source*.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
@@ -20,6 +21,8 @@ const FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
 /// Mounts a tmpfs of at most `size` bytes, and returns its mount options.
 ///
+/// The mount has the mode and the owner of the folder `at`, so that a private folder stays private.
+///
 /// If `nodes` is given, the pages are spread evenly over these NUMA nodes.
 ///
 /// An older kernel may reject some options: `noswap` needs Linux 6.4, and huge pages need `CONFIG_TRANSPARENT_HUGEPAGE`
@@ -36,9 +39,12 @@ pub fn mount(at: &Path, size: u64, nodes: Option<&Nodes>) -> io::Result<String> 
     }
     optional.push("noswap");
 
+    let folder = fs::metadata(at)?;
+    let required =
+        format!("mode={:04o},uid={},gid={},size={size}", folder.mode() & 0o7777, folder.uid(), folder.gid());
+
     loop {
-        let options =
-            optional.iter().fold(format!("mode=0755,size={size}"), |all, option| all + "," + option);
+        let options = optional.iter().fold(required.clone(), |all, option| all + "," + option);
         match mount_call(Some(SOURCE), at, Some("tmpfs"), FLAGS, Some(options.as_str())) {
             Ok(()) => return Ok(options),
             Err(Errno::EINVAL) if !optional.is_empty() => {

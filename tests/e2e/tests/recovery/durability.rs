@@ -181,17 +181,17 @@ fn a_power_loss_after_the_end_costs_only_what_was_not_stored() -> anyhow::Result
 
 #[test]
 fn a_download_has_put_its_files_on_the_disk_when_it_ends() -> anyhow::Result<()> {
-let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
-let device = disk.device()?;
-let site = TestNode::on_disk(disk, Config::default(), shards(2, SHARD))?;
-site.agent().subcommand("download").arg(site.origin().path()).run()?.expect_status(exit::OK)?;
+    let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
+    let device = disk.device()?;
+    let site = TestNode::on_disk(disk, Config::default(), shards(2, SHARD))?;
+    site.agent().subcommand("download").arg(site.origin().path()).run()?.expect_status(exit::OK)?;
 
-// Loses what was not written yet.
-run(std::process::Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(site.disk().path()))?;
-site.disk().mount_again()?;
-site.verify_files()?;
-drop(device);
-Ok(())
+    // Loses what was not written yet.
+    run(std::process::Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(site.disk().path()))?;
+    site.disk().mount_again()?;
+    site.verify_files()?;
+    drop(device);
+    Ok(())
 }
 
 /// The agent reserves the space when it creates the files, so other programs can fill the disk afterwards.

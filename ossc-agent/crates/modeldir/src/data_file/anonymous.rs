@@ -19,15 +19,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nix::errno::Errno;
-use nix::sys::stat::fchmod;
 
 use super::on_disk::WRITEBACK_STEP;
 use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts, READ_SIZE};
 use crate::error::{Context, Error, Result};
 use crate::rollback::Rollback;
-use crate::state_dir::DATA_MODE;
+
 use ossc_base::{BlockIndex, ByteRange, lock};
-use ossc_sys::file::{self, AlignedBuffer, FileStat};
+use ossc_sys::file::{self, AlignedBuffer, FileStat, modes};
 use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
@@ -57,7 +56,7 @@ impl File {
     pub(crate) fn stand_in(&self) -> Result<Self> {
         let create = || -> io::Result<_> {
             let handle = anonymous_file::create(self.name.as_str(), self.size())?;
-            fchmod(&handle, DATA_MODE)?;
+            modes::set_mode(&handle, self.stat.mode & !libc::S_IWUSR)?;
             handle.set_modified(self.object.modified)?;
             Ok((FileStat::of(&handle)?, handle))
         };

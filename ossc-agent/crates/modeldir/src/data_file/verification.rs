@@ -12,20 +12,19 @@
 //! Once a file has been verified, its CRC-64 identifies its bytes. If the same bytes are later fetched again or copied,
 //! comparing that CRC-64 is enough, and the slower digest is not computed again.
 
+use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
-
-use nix::sys::stat::fchmod;
 
 use super::{File, READ_SIZE};
 use crate::compare::{FileToRead, Reading};
 use crate::error::{Context, Error, Result};
 use crate::ready_file::{Completion, ReadyRecord, combine_crcs};
 use crate::recover::UnprovenFile;
-use crate::state_dir::{self, DATA_MODE};
+use crate::state_dir;
 use crate::verifier::{self, Hasher};
 use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
-use ossc_sys::file::FileStat;
+use ossc_sys::file::{FileStat, modes};
 
 /// The file size up to which [`File::finalize`] computes the digest itself, instead of leaving that to the caller.
 /// Hashing that many bytes takes about 2 ms with MD5.
@@ -411,6 +410,10 @@ impl File {
         if verified {
             self.verification.verified_crc64.get_or_init(|| crc64);
         }
+        if !self.is_visible() {
+            self.make_read_only();
+        }
+
         // `durable` means that the file survives a power loss. That is true of an empty file at once, because it has
         // no bytes to lose.
         disk.completion = Some(Completion { modified, verified, durable: self.size() == 0 });
@@ -423,6 +426,17 @@ impl File {
         self.record.set_dirty(true);
         self.record.needs_cleanup.store(true, Ordering::Release);
         Ok(outcome(verified))
+    }
+
+    /// Removes the permission to write, which a download gives itself for an incomplete file.
+    fn make_read_only(&self) {
+        if let Ok(file) = self.open()
+            && let Ok(metadata) = file.metadata()
+            && metadata.mode() & libc::S_IWUSR != 0
+        {
+            // Some file systems dictate the mode.
+            modes::set_mode(&file, metadata.mode() & !libc::S_IWUSR).ok();
+        }
     }
 
     /// Notes it if another program has truncated the file, which is created with its full size.
@@ -521,7 +535,7 @@ impl File {
 
         // The file matches, so adopt it. ossc recognizes its own files by an extended attribute, the owner mark.
         self.ensure_owner_mark()?;
-        fchmod(self.kept(), DATA_MODE).context("set the mode of", &self.path)?;
+
         for (block, crc64) in self.layout.blocks().zip(&checksums.block_crcs) {
             self.mark_ready(block, *crc64);
         }

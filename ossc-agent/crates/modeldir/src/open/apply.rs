@@ -16,16 +16,17 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::io;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use nix::fcntl::AtFlags;
-use nix::sys::stat::fchmod;
-use nix::unistd::linkat;
+
+use nix::unistd::{geteuid, linkat};
 
 use super::Start;
 use crate::data_file::{Descriptor, File, Parts};
-use crate::dir::ignore_refused_chmod;
+use crate::dir::{ignore_refused_chmod, open_path};
 use crate::error::{Context, Error, Result};
 use crate::file_role::is_weights;
 use crate::loaded::Location;
@@ -42,6 +43,7 @@ use crate::start_plan::{PlannedFile, StartPlan};
 use crate::state_dir::{self, DATA_MODE, StateDir, earlier_name};
 use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
+use ossc_sys::file::modes::{self, Permissions};
 use ossc_sys::file::{self, FileStat};
 
 /// The unpacked files that this start has adopted, by ETag. A further name with the same ETag reuses that file.
@@ -84,6 +86,15 @@ impl Start {
             ..OpenReport::default()
         };
         report.unlisted.sort();
+
+        // Examine the replaced files while they exist, because they may have to go for lack of space.
+        for file in plan.files.iter().filter(|file| file.plan.former().is_some()) {
+            if let Ok(permissions) =
+                open_path(model.root(), file.name.as_path()).and_then(|former| Permissions::of(&former))
+            {
+                self.former_permissions.insert(file.name.clone(), permissions);
+            }
+        }
 
         let mut unused = reclaim::find_unused(&directories, &plan)?;
         let needed = reclaim::space_needed(&plan, folders.len(), self.options.in_memory);
@@ -181,16 +192,12 @@ impl Start {
             _ => (None, None),
         };
 
-        // A complete file keeps the block size that it was fetched with. `keeps_mode` means that the file's permissions
-        // are not reset below. A file in a staging directory may be linked into the cache of a hub's client, so its
-        // permissions are left alone.
-        let (block_size, keeps_mode) = match &plan {
-            FilePlan::Keep { record, .. } => {
-                (record.layout.block_size(), self.options.role == DirectoryRole::Staging)
-            }
-            FilePlan::Compare(unproven) => (unproven.layout.block_size(), true),
-            _ if unpacked.is_some() => (unpacked::BLOCK_SIZE, false),
-            _ => (self.block_size, false),
+        // A complete file keeps the block size that it was fetched with.
+        let block_size = match &plan {
+            FilePlan::Keep { record, .. } => record.layout.block_size(),
+            FilePlan::Compare(unproven) => unproven.layout.block_size(),
+            _ if unpacked.is_some() => unpacked::BLOCK_SIZE,
+            _ => self.block_size,
         };
         let layout = Layout::new(object.size, block_size)
             .ok_or_else(|| Error::TooLarge { key: object.key.clone(), size: object.size })?;
@@ -223,18 +230,12 @@ impl Start {
         }
 
         let path = model.path_of(&name);
-        let stat = FileStat::of(&handle).context("examine", &path)?;
-        // Restore the mode if it differs. The umask or a chmod may have removed a permission. The execute bits are
-        // not compared, so that a program stays executable.
-        let has_other_mode = stat.mode & !0o111 != DATA_MODE.bits();
-        // If an agent dies, its companion process (the keeper) may remove all permissions of an incomplete file. Such a
-        // revoked file gets its mode back even if `keeps_mode` is set.
-        let is_revoked = stat.mode == 0 && !visible;
-        let should_reset_mode = is_revoked || !keeps_mode;
-        if has_other_mode && !is_unchangeable && should_reset_mode {
-            ignore_refused_chmod(fchmod(&handle, DATA_MODE), model.is_local())
+        if matches!(plan, FilePlan::New { .. } | FilePlan::Resume { visible: false, .. }) {
+            ignore_refused_chmod(self.set_permissions(&handle, &name), model.is_local())
                 .context("set the mode of", &path)?;
+            model.admit_reader(&handle, &path)?;
         }
+        let stat = FileStat::of(&handle).context("examine", &path)?;
 
         let file = File::new(Parts {
             id,
@@ -281,6 +282,37 @@ impl Start {
             file.open_journal()?;
         }
         Ok(file)
+    }
+
+    /// Sets the permissions of a hidden file that this load fills. A complete file keeps those that it has.
+    fn set_permissions(&self, handle: &std::fs::File, name: &ObjectPath) -> io::Result<()> {
+        let reader = self.directories.model.reader();
+        if let Some(reader) = reader {
+            modes::dismiss_reader(handle, reader)?;
+        }
+
+        let former = self.former_permissions.get(name);
+        let mode = FileStat::of(handle)?.mode;
+        let read_bits = match former {
+            Some(former) => former.pass_on(handle),
+            // The keeper may have removed all permissions of an incomplete file.
+            None if mode == 0 => modes::masked(DATA_MODE.bits()),
+            None => mode & DATA_MODE.bits(),
+        };
+
+        // A download and its programs open an incomplete file again and again, each time with write access.
+        let write_bit = if self.options.gating == Gating::Ungated { libc::S_IWUSR } else { 0 };
+        if mode != read_bits | write_bit {
+            modes::set_mode(handle, read_bits | write_bit)?;
+        }
+
+        // If root replaces a user's private file, that user must still be able to read it.
+        match former {
+            Some(former) if reader.is_none() && geteuid().is_root() => {
+                modes::admit_reader(handle, former.user)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Renames the hidden earlier version of `name`, so that it becomes the current hidden data file of `name` again.

@@ -10,28 +10,32 @@
 //! While a hidden file exists, other users are locked out. Afterwards the directory is *shared*: other users may read
 //! it. Otherwise their `cp -r`, `tar` or `find` on a complete model would fail with a permission error.
 //!
-//! Sharing reveals nothing secret. The ready files describe files that everybody may read. The directory also contains
-//! a lock file and some sockets, but other users still cannot connect to the sockets.
+//! The ready files name the model's source, so sharing follows the umask, as the model's files do. The directory also
+//! contains a lock file and some sockets, but other users still cannot connect to the sockets.
 //!
 //! A model directory may belong to a *team*, a Unix group whose members may replace each other's files. The members
 //! always have access, so that each of them can continue another member's load.
 
-use std::fs::{self, File, Permissions};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
+use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use nix::fcntl::AtFlags;
-use nix::sys::stat::{FchmodatFlags, Mode, fchmod, fchmodat};
+
+use nix::sys::stat::Mode;
 use nix::unistd::{Gid, Uid, fchownat};
 
-use super::layout::{DIRECTORY_MODE, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_FILE_MODE};
+use super::layout::{
+    DIRECTORY_MODE, FINISHED_BITS, LOCK_FILE, SHARED_DIRECTORY_MODE, SHARED_FILE_MODE, TEAM_DIRECTORY_MODE,
+    TEAM_FILE_MODE,
+};
 use super::record::is_aside;
-use crate::dir::{file_names, ignore_refused_chmod, open_for_reading};
-use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
+use crate::dir::{file_names, ignore_refused_chmod, open_path};
+use crate::model_dir::ModelDir;
 use ossc_base::lock;
-use ossc_sys::procfs::fd_path;
+use ossc_sys::file::modes;
 
 /// The state directory and its two subdirectories, whose modes this module changes.
 #[derive(Debug)]
@@ -40,6 +44,10 @@ pub(super) struct Access {
     incoming: Arc<File>,
     ready: Arc<File>,
     is_team: bool,
+    /// The bit of [`FINISHED_BITS`] that is set if the umask leaves none.
+    finished_bit: u32,
+    /// See [`ModelDir::with_reader`].
+    reader: Option<u32>,
     /// Whether chmod is expected to work, so that a refusal is an error.
     ///
     /// This is false on a file system that may not be local, where the mount options may dictate all modes. It is also
@@ -62,10 +70,21 @@ impl Access {
         let can_change_modes = model.is_local() && !is_team;
         // In a team's directory, the group always has access, so only the bits for all other users count.
         let outsider_bits = if is_team { 0o007 } else { 0o077 };
-        let is_shared = dir.metadata()?.mode() & outsider_bits != 0;
+        let is_shared = dir.metadata()?.mode() & (outsider_bits | FINISHED_BITS) != 0;
 
-        let access =
-            Self { dir, incoming, ready, is_team, can_change_modes, is_shared: Mutex::new(is_shared) };
+        // The sticky bit would keep the members of a team from replacing each other's entries.
+        let finished_bit = if model.team().is_some() { libc::S_IXOTH } else { libc::S_ISVTX };
+
+        let access = Self {
+            dir,
+            incoming,
+            ready,
+            is_team,
+            finished_bit,
+            reader: model.reader(),
+            can_change_modes,
+            is_shared: Mutex::new(is_shared),
+        };
         if is_team {
             access.set_modes(is_shared)?;
         }
@@ -80,7 +99,7 @@ impl Access {
     /// Makes a new ready file readable for all users who have access to the state directory.
     pub(super) fn open_up(&self, file: &File) -> io::Result<()> {
         if self.is_team || self.is_shared() {
-            ignore_refused_chmod(fchmod(file, self.file_mode()), self.can_change_modes)?;
+            self.set_shared_mode(file, self.file_mode())?;
         }
         Ok(())
     }
@@ -126,33 +145,39 @@ impl Access {
         Ok(is_shared)
     }
 
-    fn file_mode(&self) -> Mode {
-        if self.is_team { TEAM_FILE_MODE } else { SHARED_FILE_MODE }
+    fn file_mode(&self) -> u32 {
+        let team_bits = if self.is_team { TEAM_FILE_MODE.bits() } else { 0 };
+        modes::masked(SHARED_FILE_MODE) | team_bits
     }
 
     /// Sets the mode of one file.
     fn set_file_mode(&self, dir: &File, name: &str) -> io::Result<()> {
-        let mode = self.file_mode();
-        let changed = if self.is_team {
-            // Open the file without following a symbolic link, because a member may have put a link there.
-            fchmod(open_for_reading(dir, name)?, mode)
-        } else {
-            fchmodat(dir.as_fd(), name, mode, FchmodatFlags::FollowSymlink)
-        };
-        ignore_refused_chmod(changed, self.can_change_modes)
+        // Follow no symbolic link, because a member of a team may have put one there.
+        let file = open_path(dir, name)?;
+        if file.metadata()?.is_file() { self.set_shared_mode(&file, self.file_mode()) } else { Ok(()) }
     }
 
     fn set_modes(&self, is_shared: bool) -> io::Result<()> {
-        let mode = match (self.is_team, is_shared) {
-            (false, false) => DIRECTORY_MODE,
-            (false, true) => SHARED_DIRECTORY_MODE,
-            (true, false) => TEAM_DIRECTORY_MODE - Mode::S_IRWXO,
-            (true, true) => TEAM_DIRECTORY_MODE,
-        };
-        for dir in self.directories() {
-            ignore_refused_chmod(fchmod(dir, mode), self.can_change_modes)?;
+        let private_mode = if self.is_team { TEAM_DIRECTORY_MODE } else { DIRECTORY_MODE }.bits();
+        if !is_shared {
+            let close = |dir| ignore_refused_chmod(modes::set_mode(dir, private_mode), self.can_change_modes);
+            return self.directories().into_iter().try_for_each(close);
         }
-        Ok(())
+
+        let mode = private_mode | modes::masked(SHARED_DIRECTORY_MODE);
+        self.set_shared_mode(&self.incoming, mode)?;
+        self.set_shared_mode(&self.ready, mode)?;
+        let finished_bit = if mode & FINISHED_BITS == 0 { self.finished_bit } else { 0 };
+        self.set_shared_mode(&self.dir, mode | finished_bit)
+    }
+
+    fn set_shared_mode(&self, entry: &File, mode: u32) -> io::Result<()> {
+        let Some(reader) = self.reader else {
+            return ignore_refused_chmod(modes::set_mode(entry, mode), self.can_change_modes);
+        };
+        modes::dismiss_reader(entry, reader)?;
+        modes::set_mode(entry, mode)?;
+        modes::admit_reader(entry, reader)
     }
 }
 
@@ -180,13 +205,15 @@ impl Owner {
             return Ok(());
         }
 
+        modes::dismiss_reader(entry, self.user)?;
+
+        let mode = entry.metadata()?.mode();
         if is_team {
             // With the set-group-ID bit, new entries of a directory inherit the directory's group.
             let set_group_id = if metadata.is_dir() { Mode::S_ISGID.bits() } else { 0 };
             // Shifting by three bits turns the owner's permissions into the group's: 0o600 becomes 0o060.
-            let group_rights = (metadata.mode() & Mode::S_IRWXU.bits()) >> 3;
-            let mode = metadata.mode() | group_rights | set_group_id;
-            fs::set_permissions(fd_path(entry), Permissions::from_mode(mode))?;
+            let group_rights = (mode & Mode::S_IRWXU.bits()) >> 3;
+            modes::set_mode(entry, mode | group_rights | set_group_id)?;
         }
 
         let group = if metadata.gid() == 0 { Some(Gid::from_raw(self.group)) } else { None };

@@ -31,7 +31,7 @@ use crate::rollback::Rollback;
 pub(super) const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o700);
 /// Permissions of the lock file and the ready files in a private state directory.
 pub(super) const FILE_MODE: Mode = Mode::from_bits_truncate(0o600);
-/// Permissions of a data file: read-only for everyone.
+/// Permissions of a complete data file, before the umask: read-only.
 pub(crate) const DATA_MODE: Mode = Mode::from_bits_truncate(0o444);
 
 /// Subdirectory for the data files that programs must not see.
@@ -53,12 +53,19 @@ pub(super) const EARLIER_SUFFIX: &str = ".old";
 /// TiB (the limit of Alibaba Cloud OSS).
 const MAX_READY_FILE_BYTES: u64 = 256 << 20;
 
-/// Permissions of a shared state directory and its subdirectories.
-pub(super) const SHARED_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-/// Permissions of the files in a shared state directory.
-pub(super) const SHARED_FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
+/// Permissions of a shared state directory and its subdirectories, before the umask.
+pub(super) const SHARED_DIRECTORY_MODE: u32 = 0o755;
+/// Permissions of the files in a shared state directory, before the umask.
+pub(super) const SHARED_FILE_MODE: u32 = 0o644;
+/// The mode bits of a state directory that show every user that its load has finished. One of them is enough.
+///
+/// Normally other users may then enter the directory. If the umask forbids that, the sticky bit is set instead.
+pub const FINISHED_BITS: u32 = libc::S_IXOTH | libc::S_ISVTX;
 /// Permissions of the lock file and the ready files when a team (a Unix group) maintains the model together.
-pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o664);
+pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o660);
+/// Permissions of a team's state directory and its subdirectories. The set-group-ID bit makes new entries inherit the
+/// group (inode(7)).
+pub(super) const TEAM_DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o2770);
 
 /// Name of the lock file in the state directory.
 pub(super) const LOCK_FILE: &str = "lock";

@@ -22,11 +22,12 @@ use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
 
 use super::adopt;
 use super::layout::{
-    DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEMPORARY_SUFFIX, WRONG_SUFFIX, open_directory,
+    DIRECTORY_MODE, FILE_MODE, JOURNAL_SUFFIX, TEAM_DIRECTORY_MODE, TEMPORARY_SUFFIX, WRONG_SUFFIX,
+    open_directory,
 };
 use crate::dir::{create_in, file_names, ignore_refused_chmod, remove_if_exists};
 use crate::error::{Context, Error, Result};
-use crate::model_dir::{ModelDir, TEAM_DIRECTORY_MODE};
+use crate::model_dir::ModelDir;
 use crate::rollback::Rollback;
 
 /// Returns the state directory to use, which is `dir` or a new directory that replaces it. Also returns whether other
@@ -104,7 +105,7 @@ pub(super) fn open_team_directory(
 
     // If the directory still has its private mode, give it the team's group, and open it to that group only.
     if dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o777 == DIRECTORY_MODE.bits()) {
-        let opened_up = model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE - Mode::S_IRWXO));
+        let opened_up = model.pass_group_on(&dir).and(fchmod(&*dir, TEAM_DIRECTORY_MODE));
         ignore_refused_chmod(opened_up, /* is_required */ false).context("set the mode of", path)?;
     }
     Ok(dir)

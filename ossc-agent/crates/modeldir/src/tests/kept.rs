@@ -109,6 +109,7 @@ fn a_complete_file_is_kept_whatever_was_done_to_its_name_and_times() {
         let objects = [blocks("a", 2)];
         let scratch = loaded(kind, &objects);
         change(&scratch);
+        let mode = scratch.path("a").metadata().unwrap().mode() & 0o7777;
         // As if there was no listing.
         hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
         assert_eq!(names(&scratch), BTreeSet::from(["a".to_owned()]), "{what}");
@@ -120,7 +121,7 @@ fn a_complete_file_is_kept_whatever_was_done_to_its_name_and_times() {
             let meta = scratch.path("a").metadata().unwrap();
             assert_eq!(
                 (meta.mode() & 0o7777, meta.modified().unwrap()),
-                (0o444, objects[0].modified),
+                (mode, objects[0].modified),
                 "{what}"
             );
             model_files.close(|| ()).unwrap();
@@ -228,7 +229,7 @@ fn files_of_other_tools_are_taken_over_by_their_checksums() {
         assert_eq!(model_files.report().complete.files, 3);
         assert_eq!(model_files.files()[0].inode().ino, inode);
         let meta = scratch.path("a").metadata().unwrap();
-        assert_eq!((meta.mode() & 0o7777, meta.modified().unwrap()), (0o444, objects[0].modified));
+        assert_eq!((meta.mode() & 0o7777, meta.modified().unwrap()), (0o600, objects[0].modified));
         model_files.close(|| ()).unwrap();
     }
     // The error names all files that cannot be taken over.

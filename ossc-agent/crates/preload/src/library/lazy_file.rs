@@ -13,7 +13,7 @@ use crate::placeholder::{Bytes, WHOLE, wait};
 use crate::protocol::LAZY_OPEN_VARIABLE;
 use crate::sys::{
     AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, O_RDONLY, SEEK_CUR, SEEK_SET, dup3, fchmod, fcntl,
-    flock, is_own_function, lseek, variable,
+    flock, fstat, is_own_function, lseek, variable,
 };
 use crate::{cold_file, connector};
 
@@ -21,6 +21,7 @@ use crate::{cold_file, connector};
 ///
 /// Programs also use access mode 3 for devices, so `O_DSYNC` is added as a mark that only lazy descriptors have.
 const LAZY_FLAGS: i32 = 0o10_003;
+const OWNER_WRITE: u32 = 0o200;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
 
@@ -42,13 +43,16 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
         return Some(lazy);
     }
 
-    // Access mode 3 needs write permission, which the files of a model directory lack. So grant it for a moment. The
-    // lock keeps another process from revoking the permission between the chmod and the open.
+    // Access mode 3 needs write permission, which a complete file lacks. So grant it for a moment. The lock keeps
+    // another process from revoking the permission between the chmod and the open.
     let file = Fd::open(at, hidden, O_RDONLY)?;
     flock(file.0, LOCK_EX);
-    fchmod(file.0, 0o644);
-    let lazy = Fd::open(at, hidden, LAZY_FLAGS);
-    fchmod(file.0, 0o444);
+    let lazy = fstat(file.0).and_then(|stat| {
+        fchmod(file.0, stat.mode() | OWNER_WRITE);
+        let lazy = Fd::open(at, hidden, LAZY_FLAGS);
+        fchmod(file.0, stat.mode());
+        lazy
+    });
     flock(file.0, LOCK_UN);
     lazy
 }

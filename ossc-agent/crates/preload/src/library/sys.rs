@@ -97,11 +97,20 @@ pub(crate) fn lseek(fd: i32, offset: isize, whence: i32) -> isize {
 pub(crate) struct Stat {
     pub(crate) device: u64,
     pub(crate) inode: u64,
-    _mode_and_owner: [u64; 4],
+    mode_and_owner: [u32; 8],
     pub(crate) size: u64,
     _blocks_and_access_time: [u64; 4],
     pub(crate) modified: Timespec,
     _rest: [u64; 5],
+}
+
+impl Stat {
+    /// The permission bits. `st_mode` precedes `st_nlink` on Arm, and follows it on x86-64.
+    pub(crate) fn mode(&self) -> u32 {
+        let [on_arm, _, on_x86, ..] = self.mode_and_owner;
+        let mode = if cfg!(target_arch = "x86_64") { on_x86 } else { on_arm };
+        mode & 0o7777
+    }
 }
 
 pub(crate) fn fstat(fd: i32) -> Option<Stat> {
