@@ -216,8 +216,10 @@ impl Evictor {
         {
             let file = Arc::clone(&task.file);
             let is_in_use = file.is_in_use();
-            // If the file was unpacked from an image layer, no request could fetch its bytes again.
-            let would_lose_data = task.is_data_removed() && file.object().is_unpacked();
+            // An adopted file is the user's. If a file was unpacked from an image layer, no request could fetch its
+            // bytes again.
+            let would_lose_data =
+                task.is_data_removed() && (file.is_adopted() || file.object().is_unpacked());
             // If the file cannot be evicted, this is the outcome to report. `None` means that the eviction proceeds.
             let outcome_if_skipped = if would_lose_data || !file.is_complete() {
                 Some(Ok(EvictOutcome::NotEvictable))

@@ -250,6 +250,7 @@ impl FileChecksums {
             is_unlisted: false,
             is_wrong: false,
             ignores_md5: false,
+            is_adopted: false,
             bits: (0..blocks.div_ceil(u64::BITS)).map(bitmap_word).collect(),
             crcs: self.block_crcs.clone(),
         }
@@ -368,7 +369,22 @@ impl UnidentifiedFile {
             return None;
         }
 
-        Some(UnprovenFile { layout: self.layout()?, stat: stat.clone(), crc64, loaded: loaded.cloned() })
+        let is_adopted = self.is_adopted(|record| record.file_crc64() == crc64);
+        Some(UnprovenFile {
+            layout: self.layout()?,
+            stat: stat.clone(),
+            crc64,
+            loaded: loaded.cloned(),
+            is_adopted,
+        })
+    }
+
+    /// Whether the file, which has the bytes of its object, was not written by a load.
+    ///
+    /// A copy of a loaded file counts as loaded, so that a copied model directory is updated like its original.
+    fn is_adopted(&self, has_bytes_of: impl Fn(&ReadyRecord) -> bool) -> bool {
+        let record = self.known.complete_records(&self.entry.stat).find(|record| has_bytes_of(record));
+        record.map_or(!self.entry.is_ours, |record| record.is_adopted)
     }
 
     /// Decides what the file is. `sums` is `None` if the file was not read, or could not be read.
@@ -403,6 +419,7 @@ impl UnidentifiedFile {
                     let mut record = sums.to_record(&self.name, object, verified, &entry.stat, cache_epoch);
                     // Keep the earlier finding that the source's ETags only look like MD5 digests.
                     record.ignores_md5 = same_version.is_some_and(|record| record.ignores_md5);
+                    record.is_adopted = self.is_adopted(|record| has_recorded_bytes(&record));
                     return CompareOutcome::ListedObject(Box::new(record));
                 }
             }

@@ -96,6 +96,8 @@ pub struct File {
     /// Whether this process must leave the file exactly as it is, for example because another user owns it. See
     /// [`ModelDir::is_unchangeable`](crate::model_dir::ModelDir::is_unchangeable).
     is_unchangeable: bool,
+    /// See [`File::is_adopted`].
+    is_adopted: bool,
     /// The metadata from when the file was first opened.
     stat: FileStat,
     blocks: Blocks,
@@ -145,6 +147,7 @@ pub(super) struct Parts {
     pub(super) layout: Layout,
     pub(super) descriptor: Descriptor,
     pub(super) is_unchangeable: bool,
+    pub(super) is_adopted: bool,
     pub(super) stat: FileStat,
     pub(super) visible: bool,
     pub(super) former: Option<VisibleFile>,
@@ -178,6 +181,7 @@ impl File {
             descriptor,
             anonymous: None,
             is_unchangeable,
+            is_adopted: parts.is_adopted,
             stat,
             blocks: Blocks::new(layout),
             complete: AtomicBool::new(false),
@@ -216,6 +220,12 @@ impl File {
     /// The path of the file below the model directory.
     pub fn name(&self) -> &String {
         &self.object.name
+    }
+
+    /// Whether a load found this file in place, and did not write it. Its bytes are then the user's, and never freed.
+    #[must_use]
+    pub fn is_adopted(&self) -> bool {
+        self.is_adopted
     }
 
     /// Size of the complete file in bytes.

@@ -11,8 +11,11 @@
 //! The shards and the index stand for the same weights as the single file `model.safetensors`, their *unsharded name*.
 //! If a folder contains both forms, the library transformers reads the single file, while vLLM reads the shards.
 
-/// The files that transformers, diffusers, Mistral's programs and `torch.distributed.checkpoint` read first.
-const CONFIGURATIONS: [&str; 4] = ["config.json", "model_index.json", "params.json", ".metadata"];
+use std::collections::HashSet;
+
+/// The files that transformers, diffusers, Mistral's programs, `torch.distributed.checkpoint` and Triton read first.
+const CONFIGURATIONS: [&str; 5] =
+    ["config.json", "model_index.json", "params.json", ".metadata", "config.pbtxt"];
 
 /// The role of a file. Files are made visible in the order of these variants, and are hidden in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,6 +109,18 @@ pub fn unsharded_name(name: &str) -> String {
 
     let extension = count_and_extension.trim_start_matches(|letter: char| letter.is_ascii_digit());
     format!("{}{extension}", stem.trim_end_matches('-'))
+}
+
+/// The names that are not among `names`, and under which an engine would find other weights first.
+///
+/// These are the single file beside an index, and the index beside a single file.
+#[must_use]
+pub fn rival_names(names: &HashSet<&str>) -> Vec<String> {
+    let rival_of = |name: &&str| match name.strip_suffix(".index.json") {
+        Some(single_file) => Some(single_file.to_owned()),
+        None => is_weights(name, /* size */ 0).then(|| format!("{name}.index.json")),
+    };
+    names.iter().filter_map(rival_of).filter(|rival| !names.contains(rival.as_str())).collect()
 }
 
 /// Parses the name of a shard. Returns the two parts that the names of all its sibling shards share, and the number

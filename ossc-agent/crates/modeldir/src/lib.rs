@@ -21,8 +21,8 @@
 //!
 //! - A ready bit is set only after the bytes are in the file.
 //! - A visible file is complete and synced, or a gate has guarded it ever since it was published.
-//! - The agent changes files only inside the model directory. Even there, a file is changed only if an agent created
-//!   it, or if it already holds the content of its object.
+//! - The agent changes files only inside the model directory. Even there, it deletes only what a load has written
+//!   (see `start_plan`).
 //! - When a model is updated, its old complete files stay until the new version is complete and on the disk. They are
 //!   removed earlier only if the new version needs the space. If the new version is much smaller than the old version,
 //!   they stay until the next update.
@@ -59,6 +59,7 @@ mod ready_file;
 mod ready_map;
 mod reclaim;
 mod recover;
+mod remove;
 mod rename;
 mod reuse;
 mod rollback;
@@ -85,8 +86,8 @@ pub use data_file::{
 pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use file_role::{
-    FileRole, extension_of, is_essential, is_training_state, is_weights, series_of, split_folder,
-    unsharded_name,
+    FileRole, extension_of, is_essential, is_training_state, is_weights, rival_names, series_of,
+    split_folder, unsharded_name,
 };
 pub use hard_links::{copy_equal_files, link_equal_files};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
@@ -104,6 +105,7 @@ pub use placeholder::{
 pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
+pub use remove::{has_user_files, remove_loaded};
 pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};

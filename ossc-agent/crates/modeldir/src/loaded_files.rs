@@ -26,13 +26,12 @@ pub struct LoadedFile {
     pub object: Object,
     /// Whether the file that programs see under this name is known to have the object's bytes.
     pub is_intact: bool,
-    /// Whether a download removes this file if the source no longer lists it.
-    ///
-    /// A *download* is the kind of load that shows only complete files. The other kind is run by an *agent*, which
-    /// shows all files at once and blocks their readers. An agent may also remove files that are not in scope.
+    /// Whether the file belongs to the model that the load replaces, and so leaves it if the source no longer lists it.
     pub is_in_scope: bool,
-    /// Whether the file belongs to another model. Neither a download nor an agent removes such a file.
+    /// The opposite of `is_in_scope`.
     pub is_other_model: bool,
+    /// Whether the file is the user's, because a load has found it in place. No load frees its space.
+    pub is_adopted: bool,
     /// Whether the file is in scope (see `is_in_scope`), and was loaded from another URL.
     pub is_superseded: bool,
     /// Whether the file belongs to the previous version of an unfinished update. The update may have moved the file out
@@ -49,7 +48,7 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
     // The cache epoch changes at a reboot or a remount. Unsynced bytes of an earlier epoch may be lost.
     let cache_epoch = model.cache_epoch()?;
     let records = state_dir::read_unlocked(&model)?;
-    let Relations { same_model, other_models, .. } = Relations::find(&records, locations, objects.iter());
+    let Relations { same_model, .. } = Relations::find(&records, locations, objects.iter());
     // The inode of each file of the previous version, by name. The map is empty unless an update is unfinished.
     let previous = previous_version::identities(&model);
     let is_updating = !previous.is_empty();
@@ -76,7 +75,8 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
             is_intact: !record.is_wrong
                 && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
             is_in_scope: same_model.contains(name),
-            is_other_model: other_models.contains(name),
+            is_other_model: !same_model.contains(name),
+            is_adopted: record.is_adopted,
             is_superseded: same_model.contains(name)
                 && !locations.iter().any(|location| location.is_url_of(record)),
             is_previous: is_updating,

@@ -32,7 +32,7 @@ use super::recover::{self, InheritedFds, VersionRecords};
 use super::rename::Directories;
 use super::reuse::LocalFiles;
 use super::rollback::Rollback;
-use super::scope::{Relations, Scope, is_adapter, mark_incomplete};
+use super::scope::{Relations, mark_incomplete};
 use super::start_options::{DirectoryRole, Gating, StartOptions};
 use super::state_dir::{self, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
@@ -125,32 +125,12 @@ pub(super) fn open(
     let has_earlier = records.earlier.values().any(|record| !record.is_unlisted);
 
     let folders: Vec<_> = tree.directories.into_iter().map(|(_, name)| name).collect();
-    let mut plan_and_apply = |start: &mut Start, files, records, scope| {
-        let mut plan = start.scan_and_plan(files, records, scope)?;
-        plan.stale_records.extend(damaged.iter().cloned());
-        start.apply(plan, folders.clone(), &mut rollback)
-    };
-
-    // If the directory also holds other models, first try to load without removing them. An adapter (such as LoRA
-    // weights) needs its base model, so it never gets the retry that removes them.
-    let spares_other_models = matches!(&scope, Scope::AllExcept(names) if !names.is_empty());
-    let model_files = if spares_other_models && !is_adapter(tree.files.iter().map(|(_, object)| object)) {
-        match plan_and_apply(&mut start, tree.files.clone(), records, scope) {
-            // There is too little space, so retry and allow the other models to be removed. An agent whose URL was
-            // changed must be able to take over its directory, even on a disk that has room for only one model.
-            Err(Error::NoSpace { .. } | Error::NoMemory { .. }) => {
-                let records = start.directories.state.read_records(&start.directories.model)?;
-                plan_and_apply(&mut start, tree.files, records, Scope::all())?
-            }
-            result => result?,
-        }
-    } else {
-        plan_and_apply(&mut start, tree.files, records, scope)?
-    };
+    let mut plan = start.scan_and_plan(tree.files, records, scope)?;
+    plan.stale_records.extend(damaged);
+    let model_files = start.apply(plan, folders, &mut rollback)?;
 
     for record in damaged_models {
-        // Mark the other models that lose a file to this start as incomplete. Skip a file that the agent has removed
-        // to free its space.
+        // Mark the other models that lose a file to this start as incomplete. Skip a file that is gone.
         if start.directories.model.identity_of(&record.name).is_some() {
             start.directories.state.write_record(&record, /* sync */ true)?;
         }

@@ -193,7 +193,8 @@ fn restorable_version(directories: &Directories) -> Option<Inodes> {
 
 /// The visible files that loads created and that do not belong to the `old` version.
 fn new_files(model: &ModelDir, records: &Records, old: &Inodes) -> Inodes {
-    let described = records.by_hash.values().map(|record| (record.name.clone(), record.identity));
+    let written = records.by_hash.values().filter(|record| !record.is_adopted);
+    let described = written.map(|record| (record.name.clone(), record.identity));
     let damaged = records.damaged_hashes();
     let claim_for_update = |name| {
         let Ok(Some(entry)) = model.find(&name) else { return None };
@@ -401,7 +402,7 @@ impl ModelFiles {
         for file in &self.files {
             let is_new = old.get(&file.name).is_none_or(|identity| identity.ino != file.inode().ino);
             // A file with another hard link may be shared with another version, which must keep its bytes.
-            if is_new && !file.has_other_name() {
+            if is_new && !file.is_adopted() && !file.has_other_name() {
                 file.invalidate();
             }
         }

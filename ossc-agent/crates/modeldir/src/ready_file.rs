@@ -86,6 +86,10 @@ pub(super) struct ReadyRecord {
     pub(super) is_wrong: bool,
     /// Whether the ETags of the source look like MD5 digests but are not, and so must not be used as checksums.
     pub(super) ignores_md5: bool,
+    /// Whether a load found the file in place, and did not write it. Such a file is the user's, and is never deleted.
+    ///
+    /// Releases before 0.8.0 did not record this, so their files count as written.
+    pub(super) is_adopted: bool,
     /// One bit for each block, which is set if the block is ready.
     pub(super) bits: Vec<u64>,
     /// One CRC-64 for each block.
@@ -204,6 +208,8 @@ struct Header {
     wrong: bool,
     #[serde(default, skip_serializing_if = "Not::not")]
     no_md5: bool,
+    #[serde(default, skip_serializing_if = "Not::not")]
+    adopted: bool,
     #[serde(flatten)]
     loaded_from: LoadedFrom,
 }
@@ -287,6 +293,7 @@ impl ReadyRecord {
             digest: self.object.digest_in_order().and_then(StoredDigest::of),
             wrong: self.is_wrong,
             no_md5: self.ignores_md5,
+            adopted: self.is_adopted,
             loaded_from: self.loaded_from.clone(),
         })?;
 
@@ -445,6 +452,7 @@ impl ReadyRecord {
             is_unlisted: header.gone,
             is_wrong: header.wrong,
             ignores_md5: header.no_md5,
+            is_adopted: header.adopted,
             bits,
             crcs,
         })

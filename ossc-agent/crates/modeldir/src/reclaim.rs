@@ -253,7 +253,7 @@ fn remove_old_version(model: &ModelDir, start_plan: &mut StartPlan) -> Result<()
         parallel::for_each(same_role, |(name, _)| model.remove(name))?;
     }
 
-    let removed = start_plan.unlisted.extract_if(.., |file| !file.former.is_edited);
+    let removed = start_plan.unlisted.extract_if(.., |file| !file.former.belongs_to_user);
     start_plan.stale_records.extend(removed.map(|file| file.name.hash()));
     for file in &mut start_plan.files {
         file.plan.forget_former();
@@ -300,7 +300,7 @@ pub(super) fn files_to_keep_aside(
 fn replaced_files(start_plan: &StartPlan) -> Vec<(&ObjectPath, VisibleFile)> {
     let replaced = start_plan.files.iter().filter_map(|file| Some((&file.name, file.plan.former()?)));
     let unlisted = start_plan.unlisted.iter().map(|unlisted| (&unlisted.name, unlisted.former));
-    let mut files: Vec<_> = replaced.chain(unlisted).filter(|(_, former)| !former.is_edited).collect();
+    let mut files: Vec<_> = replaced.chain(unlisted).filter(|(_, former)| !former.belongs_to_user).collect();
     files.sort_by_key(|(name, _)| Reverse(name.role()));
     files
 }
@@ -422,7 +422,7 @@ pub(super) fn free_names(
             && validate(record, &entry.stat, cache_epoch) == Validity::Complete
         {
             state.write_earlier(record)?;
-            let former = VisibleFile { identity: entry.identity(), is_edited: false };
+            let former = VisibleFile::unchanged(&entry, record);
             directories.withdraw(&record.name, former, rollback)?;
         }
     }

@@ -72,6 +72,8 @@ pub(super) struct UnprovenFile {
     pub(super) crc64: u64,
     /// The ready file from when this version was loaded.
     pub(super) loaded: Option<ReadyRecord>,
+    /// See [`ReadyRecord::is_adopted`].
+    pub(super) is_adopted: bool,
 }
 
 /// What to do for one object.
@@ -119,6 +121,15 @@ impl FilePlan {
         }
     }
 
+    /// Whether the load uses a file that no load has written.
+    pub(super) fn is_adopted(&self) -> bool {
+        match self {
+            Self::Keep { record, .. } => record.is_adopted,
+            Self::Compare(unproven) => unproven.is_adopted,
+            Self::Resume { .. } | Self::New { .. } | Self::KeepEdited => false,
+        }
+    }
+
     /// Whether the file that the load uses has its visible name.
     pub(super) fn is_visible(&self) -> bool {
         matches!(
@@ -129,11 +140,11 @@ impl FilePlan {
         )
     }
 
-    /// Forgets the former file after the caller has removed it. The caller never removes an edited file, so an edited
-    /// former file stays in the plan.
+    /// Forgets the former file after the caller has removed it. The caller never removes a file of the user, so
+    /// such a former file stays in the plan.
     pub(super) fn forget_former(&mut self) {
         if let Self::Keep { former, .. } | Self::Resume { former, .. } | Self::New { former, .. } = self {
-            former.take_if(|former| !former.is_edited);
+            former.take_if(|former| !former.belongs_to_user);
         }
     }
 }
@@ -187,6 +198,11 @@ impl VersionRecords {
         self.for_inode(stat).filter(|record| validate(record, stat, cache_epoch) == Validity::Complete)
     }
 
+    /// Whether a load has found this file, or the file of which it is a copy, instead of writing it.
+    pub(super) fn is_adopted(&self, stat: &FileStat) -> bool {
+        self.complete_records(stat).next().is_some_and(|record| record.is_adopted)
+    }
+
     /// The ready files of complete versions.
     ///
     /// The ready file of the inode that `stat` describes comes first. The iterator yields that ready file twice, which
@@ -224,6 +240,8 @@ pub(super) fn hide_incomplete(
     let may_be_complete = match validity {
         Validity::Complete | Validity::Changed => true,
         Validity::Partial => false,
+        // The user's file may have holes of its own.
+        Validity::Invalid if record.is_some_and(|record| record.is_adopted) => true,
         Validity::Invalid if record.is_some_and(|record| record.completion.is_none()) => false,
         // No usable ready file describes this file, so test it for holes, which an incomplete file has. A file that was
         // inherited from a keeper needs no test, because a keeper guards only incomplete files.

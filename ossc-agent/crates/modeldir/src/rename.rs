@@ -31,7 +31,7 @@ use super::error::{Context, Error, Result};
 use super::model_dir::{Entry, ModelDir};
 use super::object_path::ObjectPath;
 use super::placeholder;
-use super::ready_file::Identity;
+use super::ready_file::{Identity, ReadyRecord};
 use super::rollback::Rollback;
 use super::state_dir::{StateDir, earlier_name, is_earlier};
 
@@ -56,9 +56,17 @@ pub(super) struct Directories {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct VisibleFile {
     pub(super) identity: Identity,
-    /// Whether the file was changed since it was loaded. When an edited file is replaced, it is kept under a backup
-    /// name in its own folder. Any other replaced file becomes a hidden file.
-    pub(super) is_edited: bool,
+    /// Whether the file is edited or adopted, so that no load has written its bytes. When such a file is replaced, it
+    /// is kept under a backup name in its own folder. Any other replaced file becomes a hidden file, and is deleted
+    /// when the update is complete.
+    pub(super) belongs_to_user: bool,
+}
+
+impl VisibleFile {
+    /// A file that is still as its ready file describes it.
+    pub(super) fn unchanged(entry: &Entry, record: &ReadyRecord) -> Self {
+        Self { identity: entry.identity(), belongs_to_user: record.is_adopted }
+    }
 }
 
 impl Directories {
@@ -178,7 +186,7 @@ impl Directories {
             return Ok(());
         }
 
-        if former.is_edited {
+        if former.belongs_to_user {
             self.keep_backup(name, former, rollback)?;
             // The backup is normally a hard link, so the visible name remains to be removed.
             return if is_visible() { self.model.remove(name) } else { Ok(()) };
@@ -213,7 +221,7 @@ impl Directories {
                 .context("make a backup link of", &self.model.path_of(name))
         };
 
-        if former.is_edited {
+        if former.belongs_to_user {
             let is_free = |leaf: &String| open_path(&parent, leaf).is_err();
             let mut candidates = (1..).map(|number| edited_name(name.file_name(), number));
             backup_name = candidates.find(is_free).unwrap_or(backup_name);
@@ -222,7 +230,7 @@ impl Directories {
                 event = "edited_file_renamed",
                 file = name.as_str(),
                 kept_as = backup_name,
-                "file was changed since it was loaded; renaming it, and loading the object in its place"
+                "file was edited, or was not written by ossc; renaming it instead of deleting it"
             );
         } else {
             self.state.remove_data(&backup_name)?;

@@ -36,20 +36,16 @@ const COMPANION_TYPES: [&str; 11] =
 /// The files of earlier loads that a start may remove. It removes them unless its listing contains them.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// All files, except those with these names.
-    AllExcept(HashSet<ObjectPath>),
+    /// All files, in a directory that only ever holds one model.
+    All,
     /// Only the files with these names.
     Only(HashSet<ObjectPath>),
 }
 
 impl Scope {
-    pub(super) fn all() -> Self {
-        Self::AllExcept(HashSet::new())
-    }
-
     pub(super) fn contains(&self, name: &ObjectPath) -> bool {
         match self {
-            Self::AllExcept(names) => !names.contains(name),
+            Self::All => true,
             Self::Only(names) => names.contains(name),
         }
     }
@@ -63,8 +59,7 @@ impl Scope {
 pub(super) struct Relations {
     /// Files of the same URL, or of an earlier version of the listed model.
     pub(super) same_model: HashSet<ObjectPath>,
-    /// Files of complete models from other URLs.
-    pub(super) other_models: HashSet<ObjectPath>,
+
     /// All files of each other model that becomes incomplete, because the load overwrites one of its files.
     pub(super) damaged_models: HashSet<ObjectPath>,
 }
@@ -100,10 +95,6 @@ impl Relations {
         let is_earlier_version = shares_name && listing.is_folder && folder.prefix.is_some();
         let is_distinct_model = !shares_name && listing.is_distinct_from(files);
 
-        // Another model is protected only if it is complete. A start that cannot reach the source would otherwise
-        // mistake a part of that model for the whole. A file with `is_unlisted` was not part of its load, and may be
-        // incomplete.
-        let is_complete = files.iter().all(|file| file.completion.is_some() || file.is_unlisted);
         let loses_file = files.iter().any(|file| listing.overwrites(&file.object));
 
         for file in files {
@@ -120,17 +111,10 @@ impl Relations {
             // be removed. Engines would otherwise prefer the old files to the new file.
             let is_shadowing = listing.objects.contains_key(unsharded_name(&file.object.name).as_str());
 
-            // If the locations are unknown, no file can be shown to come from elsewhere, so none counts as another
-            // model.
             if is_mirrored || is_earlier_version || is_shadowing {
                 self.same_model.insert(file.name.clone());
-            } else if is_distinct_model && !listing.locations.is_empty() {
-                if is_complete {
-                    self.other_models.insert(file.name.clone());
-                }
-                if loses_file {
-                    self.damaged_models.insert(file.name.clone());
-                }
+            } else if is_distinct_model && loses_file && !listing.locations.is_empty() {
+                self.damaged_models.insert(file.name.clone());
             }
         }
     }
@@ -166,14 +150,6 @@ fn may_be_model(object: &Object) -> bool {
 pub fn is_documentation(name: &str) -> bool {
     let (_, file_name) = split_folder(name);
     matches!(extension_of(name), "md" | "gitattributes") || file_name.starts_with("LICENSE")
-}
-
-/// Whether the only weights among these objects are those of an adapter, which is useless without its base model. Also
-/// true if there are no weights.
-pub(super) fn is_adapter<'a>(objects: impl Iterator<Item = &'a Object>) -> bool {
-    let mut weights = objects.filter(|object| is_weights(&object.name, object.size));
-    // The library PEFT, which trains adapters such as LoRA, saves them as `adapter_model.safetensors`.
-    weights.all(|object| split_folder(&object.name).1.starts_with("adapter"))
 }
 
 /// The place from which a set of files was loaded.

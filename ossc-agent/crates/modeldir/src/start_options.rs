@@ -24,13 +24,11 @@ use ossc_base::Object;
 /// Whether incomplete files become visible.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Gating {
-    /// Files become visible at once, and a gate blocks their readers. Files from other URLs stay only if they form a
-    /// complete model, and only while the directory has room for them.
+    /// Files become visible at once, and a gate blocks their readers.
     #[default]
     Gated,
     /// Only complete files become visible, so no reader has to be blocked. Any user may load this way, on any file
-    /// system. Files from places other than [`StartOptions::locations`] stay, unless they belong to another version
-    /// of the model.
+    /// system.
     Ungated,
 }
 
@@ -82,7 +80,8 @@ pub struct StartOptions {
     /// Listed objects that patterns exclude from the load. Any bytes that were already loaded for them stay as they
     /// are.
     pub excluded: Vec<Object>,
-    /// The location of each source, indexed by the objects' `SourceId`. Empty if the locations are not known.
+    /// The location of each source, indexed by the objects' `SourceId`. Files from other places stay,
+    /// unless they belong to another version of the model.
     pub locations: Vec<Location>,
     /// Whether large files may be compared later, by [`File::compare`](crate::File::compare), so that the start does
     /// not wait. This applies to files that are most likely complete, but were created or changed by another program.
@@ -123,17 +122,12 @@ impl StartOptions {
     /// Which files of earlier loads this start may remove. `tree` is the new listing, and `records` are the
     /// directory's ready files.
     pub(super) fn scope(&self, records: &Records, tree: &FileTree) -> Scope {
-        let relations = || Relations::find(records, &self.locations, tree.objects());
-
         match (self.objects_from, self.gating, self.role) {
-            (ObjectsFrom::Listing, Gating::Gated, DirectoryRole::Model) => {
-                Scope::AllExcept(relations().other_models)
+            (ObjectsFrom::Listing, _, DirectoryRole::Model) => {
+                Scope::Only(Relations::find(records, &self.locations, tree.objects()).same_model)
             }
             // A staging directory holds no other models that would have to stay.
-            (ObjectsFrom::Listing, Gating::Gated, DirectoryRole::Staging) => Scope::all(),
-            (ObjectsFrom::Listing, Gating::Ungated, DirectoryRole::Model) => {
-                Scope::Only(relations().same_model)
-            }
+            (ObjectsFrom::Listing, Gating::Gated, DirectoryRole::Staging) => Scope::All,
             // Remove nothing. Either there is no new listing, or this is an ungated start in a staging directory.
             _ => Scope::Only(HashSet::new()),
         }

@@ -8,6 +8,10 @@
 //! A file is *visible* under its name in the model directory, or *hidden* in the state directory `.ossc`. During an
 //! update, the *former* file keeps the visible name until the new file takes its place. A visible file is removed only
 //! if it is the `former` file of a [`FilePlan`], or is in [`StartPlan::unlisted`].
+//!
+//! This is the one place that decides what a load deletes: only files that a load has written, that are unchanged, and
+//! whose model this load replaces ([`Scope`]). A file that was edited or *adopted* (found in place with the bytes of
+//! its object) is the user's. At most it is renamed, where the new version needs its name or engines would prefer it.
 
 #[cfg(test)]
 mod tests;
@@ -15,6 +19,7 @@ mod tests;
 use std::collections::HashSet;
 
 use super::compare::{CompareOutcome, UnidentifiedFile};
+use super::file_role::unsharded_name;
 use super::model_dir::Entry;
 use super::model_files::{OtherFile, UnlistedFile};
 use super::object_path::ObjectPath;
@@ -132,6 +137,8 @@ pub(super) struct Planner<'a> {
     pub(super) scope: Scope,
     /// Hashes of the names whose ready files are damaged.
     pub(super) damaged: HashSet<String>,
+    /// The listed names without their shard numbers ([`unsharded_name`]).
+    pub(super) unsharded_names: HashSet<String>,
     pub(super) plan: StartPlan,
 }
 
@@ -174,13 +181,18 @@ impl Planner<'_> {
             return None;
         };
 
-        let record = known.complete_record(&entry.stat, self.cache_epoch).cloned();
-        // No ready file matches the file as it is now, so only its checksum can identify it.
-        if record.is_none() {
-            return Some(UnidentifiedFile { name, object: None, known, entry, block_size: self.block_size });
+        // An adopted file simply stays, unless engines would mix it with the listed weights.
+        if known.is_adopted(&entry.stat) && !self.unsharded_names.contains(&unsharded_name(name.as_str())) {
+            plan.stale_records.push(hash);
+            return None;
         }
-        let former = VisibleFile { identity: entry.identity(), is_edited: false };
-        plan.unlisted.push(UnlistedFile { name, former, record });
+
+        let Some(record) = known.complete_record(&entry.stat, self.cache_epoch).cloned() else {
+            // No ready file matches the file as it is now, so only its checksum can identify it.
+            return Some(UnidentifiedFile { name, object: None, known, entry, block_size: self.block_size });
+        };
+        let former = VisibleFile::unchanged(&entry, &record);
+        plan.unlisted.push(UnlistedFile { name, former, record: Some(record) });
         None
     }
 
@@ -215,7 +227,7 @@ impl Planner<'_> {
             Found::Intact { record, entry }
                 if object.digest.is_none() || record.has_digest_of(&object) == Some(false) =>
             {
-                let former = Some(VisibleFile { identity: entry.identity(), is_edited: false });
+                let former = Some(VisibleFile::unchanged(&entry, &record));
                 FilePlan::New { former, known: Box::new(known) }
             }
             Found::Intact { entry, .. } | Found::Unknown(entry) => {
@@ -246,8 +258,8 @@ impl Planner<'_> {
             outcome => outcome,
         };
 
-        let is_edited = matches!(outcome, CompareOutcome::Edited);
-        let former = VisibleFile { identity: entry.identity(), is_edited };
+        let belongs_to_user = matches!(outcome, CompareOutcome::Edited) || known.is_adopted(&entry.stat);
+        let former = VisibleFile { identity: entry.identity(), belongs_to_user };
         // Without an object, the source no longer lists this name. The only question is whether to remove the file.
         let Some(object) = object else {
             match outcome {
@@ -274,7 +286,9 @@ impl Planner<'_> {
             CompareOutcome::ListedObject(record) => {
                 // The new record must be written as the current ready file. Setting `is_unlisted` achieves that,
                 // because `File::restore` rewrites every record with this flag.
-                let record = ReadyRecord { is_unlisted: true, ..*record };
+                let mut record = ReadyRecord { is_unlisted: true, ..*record };
+                // A load leaves its files read-only.
+                record.is_adopted &= !(is_damaged && entry.stat.mode & 0o222 == 0);
                 FilePlan::Keep { record, location: FileLocation::Visible, former: None }
             }
             CompareOutcome::Edited if self.keep_edited => FilePlan::KeepEdited,

@@ -145,6 +145,7 @@ impl UnpackedFiles {
                 descriptor: Descriptor::Streamed(StreamedBlocks::new(&pool)),
                 // A streamed file has no inode of its own. It borrows the directory's metadata, and must not change it.
                 is_unchangeable: true,
+                is_adopted: false,
                 stat: FileStat::of(directories.model.root())?,
                 visible: false,
                 former: None,

@@ -146,7 +146,7 @@ fn a_model_whose_tokenizer_was_overwritten_starts_only_with_its_source() -> anyh
 }
 
 #[test]
-fn without_room_for_both_a_download_fails_and_an_agent_takes_over_its_directory() -> anyhow::Result<()> {
+fn without_room_for_both_models_a_load_fails() -> anyhow::Result<()> {
     let first = with(&Files::new(), "first.bin", &"1".repeat(LARGE_BYTES));
     let second = with(&Files::new(), "second.bin", &"2".repeat(LARGE_BYTES));
     let site = Site::with_download(&first)?;
@@ -155,12 +155,26 @@ fn without_room_for_both_a_download_fails_and_an_agent_takes_over_its_directory(
     site.download_from(&url).run()?.expect_status(exit::LOCAL)?;
     site.expect(&first)?;
 
-    // An adapter needs its base.
-    let adapter = with(&Files::new(), "adapter_model.bin", &"3".repeat(LARGE_BYTES));
-    site.ways(&site.upload_to("adapter", &adapter))[2].run()?.expect_status(exit::LOCAL)?;
+    site.ways(&url)[2].run()?.expect_status(exit::LOCAL)?;
     wait_keeper_exit(&site.node)?;
-    site.expect(&first)?;
+    site.expect(&first)
+}
 
-    load(&site, &url, 2)?.expect_event("update_started", &["first.bin"])?;
-    site.expect(&second)
+#[test]
+fn an_agent_keeps_files_of_another_url_that_are_no_whole_model() -> anyhow::Result<()> {
+    let tokenizer = named("tokenizer", "tokenizer.json");
+    let llm = named("llm", "qwen.gguf");
+
+    let site = Site::with_download(&tokenizer)?;
+    load(&site, &site.upload_to("llm", &llm), 2)?;
+    site.expect(&both(&tokenizer, &llm))
+}
+
+#[test]
+fn a_release_for_triton_replaces_another_one() -> anyhow::Result<()> {
+    let older = named("one", "net/config.pbtxt net/1/model.onnx");
+
+    let site = Site::with_download(&named("two", "net/config.pbtxt net/2/model.onnx"))?;
+    load(&site, &site.upload_to("one", &older), 0)?;
+    site.expect(&older)
 }

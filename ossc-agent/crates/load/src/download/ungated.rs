@@ -26,7 +26,7 @@ use crate::start::Readers;
 use ossc_base::Object;
 use ossc_fetch::{FileCounts, LoadProgress};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions, UsageLock};
+use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions, UsageLock, rival_names};
 use ossc_origin::Client;
 use ossc_spec::{LoadSpec, WaitMode};
 
@@ -139,8 +139,15 @@ async fn unverified_if_complete(
     // downloaded blocks) to name this URL.
     let needs_new_records =
         loaded.iter().any(|file| file.is_superseded) && other_users::is_writable(model_dir);
+    // A load removes or refuses a file that engines would prefer to the listed weights.
+    let has_rival =
+        !listing.is_recorded && rival_names(&listed).iter().any(|name| model_dir.join(name).is_file());
     // Leftovers are the state files of a killed load, which only another load cleans up.
-    if loaded.iter().any(is_unlisted) || needs_new_records || other_users::has_own_leftovers(model_dir) {
+    if loaded.iter().any(is_unlisted)
+        || needs_new_records
+        || has_rival
+        || other_users::has_own_leftovers(model_dir)
+    {
         return Ok(None);
     }
 

@@ -73,6 +73,7 @@ impl File {
             layout: self.layout,
             descriptor: Descriptor::Kept(Arc::new(handle)),
             is_unchangeable: false,
+            is_adopted: false,
             stat,
             visible: false,
             former: None,

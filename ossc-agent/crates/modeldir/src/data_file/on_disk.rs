@@ -483,6 +483,7 @@ impl File {
             is_unlisted: false,
             is_wrong: false,
             ignores_md5: self.verification.ignores_md5(),
+            is_adopted: self.is_adopted,
             bits: self.blocks.ready.snapshot(),
             crcs: self.blocks.crcs().collect(),
         }
@@ -608,7 +609,7 @@ impl File {
         // Lock all blocks, because a download request that was given up may still be writing to the file.
         let all_blocks_lock = self.blocks.lock_exclusive();
         let Some(completion) = disk.completion else { return Ok(EvictOutcome::NotEvictable) };
-        if self.size() == 0 {
+        if self.size() == 0 || self.is_adopted {
             return Ok(EvictOutcome::NotEvictable);
         }
 
@@ -671,6 +672,6 @@ pub enum EvictOutcome {
     Freed(u64),
     /// Nothing was freed: a process has the file open or mapped.
     InUse,
-    /// Nothing was freed: the file is not complete, or not synced to the disk yet.
+    /// Nothing was freed: the file is not complete, not synced to the disk yet, or the user's own.
     NotEvictable,
 }

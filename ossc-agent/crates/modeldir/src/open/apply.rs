@@ -249,6 +249,7 @@ impl Start {
                 Descriptor::OnDemand(Mutex::default())
             },
             is_unchangeable,
+            is_adopted: plan.is_adopted(),
             stat,
             visible,
             former,
@@ -603,7 +604,7 @@ impl OpenReport {
             FilePlan::New { .. } => self.new.add(object.size),
             FilePlan::KeepEdited => self.edited.push(object.name.clone()),
         }
-        if plan.former().is_some_and(|former| !former.is_edited) {
+        if plan.former().is_some_and(|former| !former.belongs_to_user) {
             self.replaced.push(object.name.clone());
         }
     }

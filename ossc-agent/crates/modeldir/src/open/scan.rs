@@ -25,6 +25,7 @@ use nix::unistd::geteuid;
 use super::Start;
 use crate::compare;
 use crate::error::{Error, Result};
+use crate::file_role::{rival_names, unsharded_name};
 use crate::model_dir::Entry;
 use crate::object_path::ObjectPath;
 use crate::placeholder;
@@ -54,6 +55,7 @@ impl Start {
         // `cache_epoch` identifies the current boot and mount. Unsynced bytes from another epoch may have been lost.
         let Self { options, directories, cache_epoch, .. } = self;
         let case_folded = self.case_folded_keys(&files)?;
+        let rivals = self.rivals(&files);
         let mut planner = Planner {
             block_size: self.block_size,
             cache_epoch,
@@ -62,6 +64,7 @@ impl Start {
             had_placeholders: placeholder::were_shown(&directories.model),
             scope,
             damaged: records.damaged_hashes(),
+            unsharded_names: files.iter().map(|(name, _)| unsharded_name(name.as_str())).collect(),
             plan: StartPlan::default(),
         };
 
@@ -125,9 +128,16 @@ impl Start {
                 obstacles.push((path, what));
             }
         }
+        let mut plan = planner.finish();
+
+        for rival in rivals.iter().filter(|rival| !plan.unlisted.iter().any(|file| file.name == **rival)) {
+            obstacles.push((
+                directories.model.path_of(rival),
+                "a file that engines would read instead of the model's weights",
+            ));
+        }
         Error::reject_occupied(obstacles)?;
 
-        let mut plan = planner.finish();
         for file in &mut plan.files {
             self.reuse_hidden(file)?;
         }
@@ -139,6 +149,21 @@ impl Start {
             plan.stale_records.retain(|hash| !moved.contains(hash));
         }
         Ok(plan)
+    }
+
+    /// The files in the directory that the source does not have, and that engines would prefer to its weights.
+    fn rivals(&self, files: &[(ObjectPath, Object)]) -> Vec<ObjectPath> {
+        if !self.options.may_update() {
+            return Vec::new();
+        }
+
+        let model = &self.directories.model;
+        let listed = files.iter().map(|(name, _)| name.as_str()).collect();
+        let rivals = rival_names(&listed).into_iter().filter(|name| !self.excluded_keys.contains_key(name));
+        rivals
+            .filter_map(|name| model.parse_name(&name))
+            .filter(|name| model.path_of(name).is_file())
+            .collect()
     }
 
     /// Maps each name of `files`, in lower case, to its key. The map is empty unless the file system ignores case.

@@ -26,6 +26,7 @@ fn record() -> ReadyRecord {
         is_unlisted: false,
         is_wrong: false,
         ignores_md5: false,
+        is_adopted: false,
         bits: vec![0x8000_0000_0000_0001, 0x7f],
         crcs: (0..71).collect(),
     }
@@ -135,7 +136,13 @@ fn digests_of_every_kind_and_findings_are_kept() {
             .into_iter()
             .fold(whole, |digest, size| digest.by_parts(size, Certainty::Known));
         let object = Object { digest: Some(digest), ..record().object };
-        let record = ReadyRecord { object, is_wrong: part_size == 0, ignores_md5: part_size > 0, ..record() };
+        let record = ReadyRecord {
+            object,
+            is_wrong: part_size == 0,
+            ignores_md5: part_size > 0,
+            is_adopted: part_size > 0,
+            ..record()
+        };
         assert_eq!(ReadyRecord::decode(&record.encode().unwrap(), 0), Ok(record));
     }
 }

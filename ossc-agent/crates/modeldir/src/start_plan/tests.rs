@@ -51,6 +51,7 @@ fn record(name: &str) -> ReadyRecord {
         is_unlisted: false,
         is_wrong: false,
         ignores_md5: false,
+        is_adopted: false,
         bits: vec![1],
         crcs: vec![CRC],
     }
@@ -98,6 +99,7 @@ fn planner(scope: Scope) -> Planner<'static> {
         had_placeholders: false,
         scope,
         damaged: HashSet::new(),
+        unsharded_names: HashSet::from(["model.bin".to_owned()]),
         plan: StartPlan::default(),
     }
 }
@@ -113,13 +115,15 @@ fn actions(plan: &StartPlan) -> String {
         FilePlan::Keep { .. } => "keep",
         FilePlan::Resume { visible: true, .. } => "resume visible",
         FilePlan::New { former: None, .. } => "create",
-        FilePlan::New { former: Some(former), .. } if former.is_edited => "back up and replace",
+        FilePlan::New { former: Some(former), .. } if former.belongs_to_user => "back up and replace",
         FilePlan::New { .. } => "replace",
         FilePlan::KeepEdited => "keep edited",
         other => panic!("{other:?}"),
     };
     let mut actions: Vec<_> = plan.files.iter().map(of_file).collect();
-    actions.extend(plan.unlisted.iter().map(|file| if file.former.is_edited { "back up" } else { "remove" }));
+    actions.extend(
+        plan.unlisted.iter().map(|file| if file.former.belongs_to_user { "back up" } else { "remove" }),
+    );
     actions.extend(plan.excluded.iter().map(|_| "leave excluded"));
     actions.extend(plan.other_url_files.iter().map(|_| "leave to other URL"));
     actions.extend(plan.kept_earlier.iter().map(|_| "keep earlier record"));
@@ -153,8 +157,8 @@ fn the_mode_decides_which_unlisted_files_may_go() {
         needs_url: false,
     };
     for (objects_from, gating, role, scope, may_update) in [
-        (ObjectsFrom::Listing, Gated, Model, Scope::all(), true),
-        (ObjectsFrom::Listing, Gated, Staging, Scope::all(), false),
+        (ObjectsFrom::Listing, Gated, Model, only(&["old"]), true),
+        (ObjectsFrom::Listing, Gated, Staging, Scope::All, false),
         (ObjectsFrom::Listing, Ungated, Model, only(&["old"]), true),
         (ObjectsFrom::Listing, Ungated, Staging, only(&[]), false),
         (ObjectsFrom::Records, Gated, Model, only(&[]), false),
@@ -182,12 +186,12 @@ fn an_unlisted_file_goes_only_if_it_is_in_scope_and_as_it_was_loaded() {
         ..unlisted(visible)
     };
     for (scope, found, expected) in [
-        (Scope::all(), unlisted(Some(loaded())), "remove"),
-        (Scope::all(), unlisted(Some(touched())), "compare"),
-        (Scope::all(), unlisted(Some(foreign(SIZE))), "drop record"),
-        (Scope::all(), unlisted(None), "drop record"),
-        (Scope::all(), excluded(Some(loaded())), "leave excluded"),
-        (Scope::all(), excluded(None), "leave excluded"),
+        (Scope::All, unlisted(Some(loaded())), "remove"),
+        (Scope::All, unlisted(Some(touched())), "compare"),
+        (Scope::All, unlisted(Some(foreign(SIZE))), "drop record"),
+        (Scope::All, unlisted(None), "drop record"),
+        (Scope::All, excluded(Some(loaded())), "leave excluded"),
+        (Scope::All, excluded(None), "leave excluded"),
         (only(&["a"]), unlisted(Some(loaded())), "remove"),
         (only(&["a"]), unlisted(Some(foreign(SIZE))), "compare"),
         (only(&["a"]), unlisted(Some(foreign(SIZE + 1))), "drop record"),
@@ -227,7 +231,7 @@ fn a_listed_file_is_replaced_only_if_it_is_known_to_be_another_version() {
         (other_kind, known(), intact(), "compare"),
     ] {
         let case = format!("{object:?}, {known:?}, {found:?}");
-        let mut planner = planner(Scope::all());
+        let mut planner = planner(Scope::All);
         let unidentified = planner.add_listed(path("a"), object, known, found);
         assert_eq!(outcome(&planner, unidentified.as_ref()), expected, "{case}");
     }
@@ -271,7 +275,7 @@ fn a_compared_file_is_lost_only_if_a_load_has_made_it_and_nobody_has_edited_it()
         (None, foreign(SIZE), Foreign("obstacle"), With::DamagedRecord, "obstacle"),
     ] {
         let case = format!("{object:?}, {entry:?}, {compared:?}, {with:?}");
-        let mut planner = Planner { keep_edited: with == With::KeepEdited, ..planner(Scope::all()) };
+        let mut planner = Planner { keep_edited: with == With::KeepEdited, ..planner(Scope::All) };
         if with == With::DamagedRecord {
             planner.damaged.insert(path("a").hash());
         }
@@ -283,8 +287,47 @@ fn a_compared_file_is_lost_only_if_a_load_has_made_it_and_nobody_has_edited_it()
 }
 
 #[test]
+fn an_adopted_file_is_never_removed() {
+    let adopted = |name| ReadyRecord { is_adopted: true, ..record(name) };
+    let known = |name| VersionRecords { current: Some(adopted(name)), earlier: None };
+
+    for (name, entry, expected) in [
+        ("a", loaded(), "drop record"),
+        ("a", touched(), "drop record"),
+        ("model-1-of-2.bin", loaded(), "back up"),
+    ] {
+        let mut planner = planner(only(&[name]));
+        let unidentified = planner.add_unlisted(UnlistedName {
+            name: path(name),
+            known: known(name),
+            ..unlisted(Some(entry))
+        });
+        assert_eq!(outcome(&planner, unidentified.as_ref()), expected, "{name}");
+    }
+
+    let changed = Object { etag: ETag::new("two"), ..object("a") };
+    let mut planner = planner(only(&["a"]));
+    planner.add_listed(
+        path("a"),
+        changed.clone(),
+        known("a"),
+        Found::Intact { record: adopted("a"), entry: loaded() },
+    );
+    let block_size = planner.block_size;
+    let file = UnidentifiedFile {
+        name: path("a"),
+        object: Some(changed),
+        known: known("a"),
+        entry: touched(),
+        block_size,
+    };
+    planner.add_compared(file, CompareOutcome::EarlierVersion).unwrap();
+    assert_eq!(actions(&planner.plan), "back up and replace, back up and replace");
+}
+
+#[test]
 fn an_ungated_load_leaves_the_hidden_files_of_other_models() {
-    let mut planner = planner(Scope::all());
+    let mut planner = planner(Scope::All);
     planner.add_unlisted(unlisted(Some(loaded())));
     let mut plan = planner.finish();
     plan.add(path("listed"), object("listed"), FilePlan::KeepEdited);
@@ -303,7 +346,7 @@ fn an_ungated_load_leaves_the_hidden_files_of_other_models() {
 #[test]
 fn files_are_planned_in_any_order_and_opened_in_that_of_the_listing() {
     let names = ["m10", "m02", "m2", "m1"];
-    let mut planner = planner(Scope::all());
+    let mut planner = planner(Scope::All);
     for name in names {
         planner.add_listed(path(name), object(name), VersionRecords::default(), Found::Nothing);
     }

@@ -383,3 +383,38 @@ fn earlier_versions_give_way_where_the_space_is_needed() {
     model_files.publish(FileId(0)).unwrap();
     complete(&model_files.files()[0]);
 }
+
+#[test]
+fn the_removal_of_a_model_spares_foreign_edited_and_adopted_files() {
+    let mut objects = vec![blocks("d/e/loaded", 1), blocks("edited", 1), blocks("touched", 2)];
+    let scratch = loaded(Kind::Tmpfs, &objects);
+    fs::write(scratch.path("adopted"), "mine").unwrap();
+    objects.push(with_checksum(&object("adopted", 4), b"mine"));
+    let model_files = scratch.open(&objects);
+    model_files.publish_all().unwrap();
+    assert_eq!(model_files.find("adopted").unwrap().evict().unwrap(), crate::EvictOutcome::NotEvictable);
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
+
+    fs::write(scratch.path("foreign"), "mine").unwrap();
+    File::options().write(true).open(scratch.path("edited")).unwrap().write_all_at(b"mine", 1).unwrap();
+    File::open(scratch.path("touched")).unwrap().set_modified(SystemTime::now()).unwrap();
+    assert!(crate::has_user_files(&scratch.config.model_dir));
+
+    crate::remove_loaded(&scratch.config.model_dir).unwrap();
+    assert_eq!(names(&scratch), ["adopted", "edited", "foreign"].map(str::to_owned).into());
+    assert!(!scratch.path("d").exists() && !scratch.path(".ossc").exists());
+}
+
+#[test]
+fn foreign_weights_that_engines_would_prefer_are_in_the_way() {
+    for (listed, foreign) in [("model.bin.index.json", "model.bin"), ("model.bin", "model.bin.index.json")] {
+        let scratch = Scratch::new(Kind::Tmpfs);
+        fs::create_dir(scratch.path("")).unwrap();
+        fs::write(scratch.path(foreign), "mine").unwrap();
+
+        let error = scratch.try_open(BOOT, &[object(listed, 5)]).unwrap_err().to_string();
+        assert!(error.contains("engines would read"), "{error}");
+        assert_eq!(names(&scratch), [foreign.to_owned()].into());
+    }
+}
