@@ -410,11 +410,12 @@ pub fn count_unverified(model: &ModelFiles) -> usize {
 
 /// The text to append to the final message of a load that has this many unverified files.
 pub fn unverified_note(files: usize) -> String {
-    match files {
-        0 => String::new(),
-        1 => "; 1 file was not compared with a checksum".to_owned(),
-        _ => format!("; {files} files were not compared with a checksum"),
-    }
+    let subject = match files {
+        0 => return String::new(),
+        1 => "1 file was".to_owned(),
+        _ => format!("{files} files were"),
+    };
+    format!("; {subject} not compared with a checksum, or differed from an ETag that may be no MD5")
 }
 
 /// The number of descriptors that a load on a disk needs. Each file needs one, and a file with several blocks needs

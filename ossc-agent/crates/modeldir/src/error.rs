@@ -22,13 +22,13 @@ pub enum Error {
     /// An object's name cannot be a file below the model directory.
     #[error(
         "object {key:?} cannot be a file below the model directory: {problem}; \
-         hint: rename the object, or choose a path without it"
+         hint: rename the object, or skip it with --exclude"
     )]
     InvalidName { key: String, problem: InvalidObjectName },
     /// Two objects have the same name, or one object is a file where the other needs a directory.
     #[error(
         "objects {first:?} and {second:?} conflict: both have the same path on this file system, or one is \
-         a file where the other needs a directory; hint: rename one of them"
+         a file where the other needs a directory; hint: rename one of them, or skip both with --exclude"
     )]
     Conflict { first: String, second: String },
     /// An object has more bytes than a file can have.

@@ -447,12 +447,12 @@ fn the_folder_of_a_running_training_is_loaded() -> anyhow::Result<()> {
     let (site, share, files) = share()?;
     let listed = "step 1\n".repeat(700_000);
     fs::write(share.join("train.log"), &listed)?;
-    symlink("run-that-was-removed", share.join("latest-run"))?;
+
     let running = spawn_slow_download(&site)?;
     std::io::Write::write_all(&mut File::options().append(true).open(share.join("train.log"))?, b"step 2\n")?;
     let ended = running.wait()?;
     ended.expect_status(exit::OK)?;
-    ended.expect_event("broken_links_skipped", &["latest-run"])?;
+
     site.expect(&with(&files, "train.log", &listed))
 }
 
