@@ -6,6 +6,7 @@ mod evict;
 mod full_disk;
 mod hostile;
 pub(crate) mod in_memory;
+mod modes;
 pub(crate) mod verify;
 
 use std::collections::BTreeSet;

@@ -33,21 +33,6 @@ fn is_in_memory(site: &TestNode) -> anyhow::Result<bool> {
 }
 
 #[test]
-fn new_parents_of_the_model_directory_are_open_whatever_the_umask() -> anyhow::Result<()> {
-    let site = site()?;
-    for in_memory in ["false", "true"] {
-        let model_dir = site.disk().path().join(in_memory).join("new/model");
-        let agent = site.agent().env("MODEL_DIR", &model_dir).env("OSSC_IN_MEMORY", in_memory);
-        let agent = agent.wrapped_by(["sh", "-c", r#"umask 027; exec "$@""#, "sh"]).spawn()?;
-        agent.wait_for(FILES_VISIBLE)?;
-        let reader = crate::reader_command("pread", &site.scratch_dir()).ops(3);
-        reader.spawn(&site.origin().targets(&model_dir))?.expect_correct(TIMEOUT)?;
-        agent.interrupt()?.expect_status(exit::OK)?;
-    }
-    Ok(())
-}
-
-#[test]
 fn model_in_memory_is_freed_when_the_command_ends() -> anyhow::Result<()> {
     let site = site()?;
     let mut command = vec![READER.to_owned(), "--kind=mmap-private".to_owned(), "--ops=9".to_owned()];

@@ -1,5 +1,7 @@
 //! Tests that a load keeps the files of other models in its directory.
 
+use std::fs;
+
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentOutput, exit};
 use e2e::user;
@@ -177,4 +179,31 @@ fn a_release_for_triton_replaces_another_one() -> anyhow::Result<()> {
     let site = Site::with_download(&named("two", "net/config.pbtxt net/2/model.onnx"))?;
     load(&site, &site.upload_to("one", &older), 0)?;
     site.expect(&older)
+}
+
+#[test]
+fn an_update_deletes_no_file_that_the_user_has_brought() -> anyhow::Result<()> {
+    let own = named("own", "qwen.gguf notes.txt checkpoint-100/qwen.gguf");
+
+    for way in [0, 2] {
+        let mut site = Site::with_download(&own)?;
+        let model_dir = site.node.model_dir();
+        // These are now the user's originals, which no load knows.
+        fs::remove_dir_all(model_dir.join(".ossc"))?;
+        load(&site, &site.url(), way)?;
+
+        site.upload(&both(&named("own", "qwen.gguf"), &named("new", "notes.txt")));
+        site.ways(&site.url())[way].clone().arg("--force-update").run()?.expect_status(exit::OK)?;
+        wait_keeper_exit(&site.node)?;
+
+        let mut names = fs::read_dir(&model_dir)?.flatten().map(|entry| entry.path());
+        let notes =
+            names.find(|path| path.to_string_lossy().contains("notes.txt.edited-")).context("no backup")?;
+        ensure!(fs::read_to_string(notes)? == own["notes.txt"]);
+        ensure!(
+            fs::read_to_string(model_dir.join("checkpoint-100/qwen.gguf"))?
+                == own["checkpoint-100/qwen.gguf"]
+        );
+    }
+    Ok(())
 }
