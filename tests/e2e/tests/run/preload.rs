@@ -13,6 +13,7 @@ use e2e::origin::{ModelFile, PREFIX, from_store, shards};
 use e2e::process::kill_together;
 use e2e::reader::{KINDS, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, run, unmount};
+use e2e::syscall_breakpoint::SyscallDelay;
 use e2e::{python, user};
 use nix::sys::signal::{Signal, kill};
 use oss_server::{Config, Dialect, Fault, Object, Operation, Rule};
@@ -99,6 +100,31 @@ fn tools_see_regular_files_and_other_programs_get_an_error() -> anyhow::Result<(
         target.verify_file(WEIGHT_BYTES)?;
     }
     ensure!(!machine.site.model_dir().join(".ossc/readers").exists(), "the socket is left");
+    machine.site.verify_files()
+}
+
+#[test]
+fn a_program_reads_files_whose_names_still_wait_for_the_disk() -> anyhow::Result<()> {
+    let files = [("large.bin", 2 * MIB), ("small.bin", WEIGHT_BYTES)];
+    let machine =
+        Machine::new(Config::default(), files.map(|(name, size)| ModelFile::synthetic(name, size)).into())?;
+    let script = r#"cd; cp -r "$MODEL_DIR"/*.bin .; ln "$MODEL_DIR"/large.bin linked; cmp large.bin linked; echo read"#;
+
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let running = with_library(&machine).arg("--on-disk").command(["sh", "-ec", script]).spawn()?;
+    wait_for_readers(&running, 1)?;
+    let delay = SyscallDelay::set(*machine.processes("preload")?.first().context("no downloader")?, "fsync")?;
+    stall.remove();
+
+    wait_for_line(&running, "read")?;
+    for (name, size) in files {
+        ensure!(machine.site.model_dir().join(name).is_symlink(), "{name} has its name before its sync");
+        ModelFile::synthetic(name, size).target(&machine.home()).verify_file(size)?;
+    }
+
+    drop(delay);
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()?;
     machine.site.verify_files()
 }
 

@@ -518,16 +518,17 @@ impl Call {
         let find_hidden = || hidden_file(at, self.path(path), 0);
         let bytes = find_hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
 
-        // Look again after the wait. A placeholder that is still there means that the file is not on the disk.
-        let is_placeholder = find_hidden().is_some();
-        if !is_placeholder {
-            self.run()
-        } else if bytes.is_some() {
-            // The file is in memory, which is another file system.
-            fail(EXDEV, -1)
-        } else {
-            fail(EIO, -1)
+        // Look again after the wait, because the file may have replaced its placeholder.
+        let Some(hidden) = find_hidden() else { return self.run() };
+        let Some(Bytes::InMemory { file, .. }) = bytes else { return fail(EIO, -1) };
+
+        // A file in memory is on another file system. Any other file is complete, and only its name is still to come.
+        let device_of = |file: &sys::Fd| Some(sys::fstat(file.0)?.device);
+        let hidden = sys::Fd::open(at, &hidden, sys::O_RDONLY);
+        if hidden.is_some_and(|hidden| device_of(&hidden) != device_of(&file)) {
+            return fail(EXDEV, -1);
         }
+        self.on_hidden_file(path, 0, None).unwrap_or_else(|| self.run())
     }
 
     /// The hook of readlink(2).
