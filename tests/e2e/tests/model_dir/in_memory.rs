@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, TIMEOUT, exit};
+use e2e::agent::{ALL_COMPLETE, TIMEOUT, exit};
 use e2e::events::named;
 use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, shards};
