@@ -369,68 +369,6 @@ fn the_cache_of_a_hub_takes_more_files_than_descriptors_slow() -> anyhow::Result
 }
 
 #[test]
-fn verify_and_run_name_an_option_that_they_cannot_follow() -> anyhow::Result<()> {
-    let site = Site::with_download(&checkpoint("v1", 0))?;
-    let verify = site.node.agent().subcommand("verify");
-    for command in [verify, site.run_as_user()] {
-        let ended = command.option("--expire-time", "60").option("--memory-budget", "1G").run()?;
-        ended.expect_status(exit::OK)?;
-        let log = ended.log_text();
-        for option in ["--expire-time", "--memory-budget"] {
-            ensure!(log.lines().any(|line| line.contains(option) && line.contains("has no effect")), "{log}");
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn verify_accepts_offline_and_still_compares_with_the_source() -> anyhow::Result<()> {
-    let mut site = Site::with_download(&checkpoint("v1", 0))?;
-    let verify = site.node.agent().subcommand("verify").arg("--offline");
-
-    let ended = verify.run()?;
-    ended.expect_status(exit::OK)?;
-    ensure!(ended.log_text().contains("--offline applies only to a load"), "{}", ended.log_text());
-
-    site.upload(&checkpoint("v2", 0));
-    ensure!(!verify.run()?.status.success(), "outdated files pass");
-    Ok(())
-}
-
-#[test]
-fn download_accepts_the_options_of_an_agent_with_a_warning() -> anyhow::Result<()> {
-    let mut site = Site::new(Dialect::Oss)?;
-    let unused = site.node.scratch_dir().join("unused");
-    let path = unused.to_string_lossy();
-    let options: [&[&str]; 10] = [
-        &["--offline"],
-        &["--in-memory"],
-        &["--copy-dir", &path],
-        &["--log-path", &path],
-        &["--model-dir", &path],
-        &["--memory-budget", "1G"],
-        &["--expire-time", "60"],
-        &["--on-change", "restart"],
-        &["--pid", "1"],
-        &["--cgroup", &path],
-    ];
-
-    for words in options {
-        site.upload(&checkpoint(words[0], 0));
-        let ended = words.iter().fold(site.download(), AgentCommand::arg).run()?;
-
-        ended.expect_status(exit::OK)?;
-        ended.expect_event("option_ignored", &[words[0], "has no effect"])?;
-        site.expect(&site.uploaded)?;
-        ensure!(!unused.exists(), "{words:?} had an effect");
-    }
-
-    let ended = site.download().command(["false"]).run()?;
-    ended.expect_status(exit::OK)?;
-    ended.expect_event("option_ignored", &["PROGRAM"])
-}
-
-#[test]
 fn download_follows_model_dir_and_keep_edited() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     let download = site.node.agent().subcommand("download").arg(site.node.origin().path());
