@@ -106,6 +106,7 @@ pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_up
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
 pub use remove::{has_user_files, remove_loaded};
+pub use rename::edited_name;
 pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};

@@ -336,7 +336,8 @@ impl Directories {
 ///
 /// `number` is appended if it is above 1. The suffix hides the file's extension, so that programs do not mistake the
 /// file for a part of the model.
-fn edited_name(leaf: &str, number: u32) -> String {
+#[must_use]
+pub fn edited_name(leaf: &str, number: u32) -> String {
     let day = Timestamp::now().strftime("%F");
     let suffix = if number == 1 { format!("{EDITED}{day}") } else { format!("{EDITED}{day}-{number}") };
     let kept_length = leaf.floor_char_boundary(NAME_MAX - suffix.len());
