@@ -65,7 +65,7 @@ pub(crate) struct UploadChecksum {
 
 impl UploadChecksum {
     /// The checksum of all bytes, or with `part_sizes` that of the checksums of the parts. The last size repeats up to the end of
-    /// the content, which is read into memory.
+    /// the content, which is read into memory. A last size of 0 adds an empty part.
     pub(crate) fn new(content: &Content, algorithm: Algorithm, part_sizes: &[usize]) -> io::Result<Self> {
         let mut bytes = vec![0; usize::try_from(content.size()).map_err(io::Error::other)?];
         content.open()?.read_at(0, &mut bytes)?;
@@ -73,7 +73,7 @@ impl UploadChecksum {
             return Ok(Self { algorithm, sum: algorithm.of(&bytes), parts: Vec::new() });
         };
         let (mut parts, mut sums, mut start) = (Vec::new(), Vec::new(), 0);
-        while start < bytes.len() {
+        while start < bytes.len() || parts.len() + 1 == part_sizes.len() && *last == 0 {
             let end = bytes.len().min(start + part_sizes.get(parts.len()).unwrap_or(last));
             let sum = algorithm.of(&bytes[start..end]);
             parts.push((start as u64..end as u64, BASE64_STANDARD.encode(&sum)));

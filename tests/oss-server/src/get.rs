@@ -59,7 +59,11 @@ pub(crate) fn answer(
     let part = request.param("partNumber").filter(|_| !parts.is_empty());
     let part = part.map(|number| number.parse().map_or(usize::MAX, |number: usize| number.wrapping_sub(1)));
     let selection = match part {
-        Some(part) => parts.get(part).map_or(Selection::Refused, |(range, _)| Selection::Part(range.clone())),
+        Some(part) => match parts.get(part) {
+            Some((range, _)) if !range.is_empty() => Selection::Part(range.clone()),
+            // MinIO refuses an empty part like a missing one.
+            _ => Selection::Refused,
+        },
         None => select(header, standard, size),
     };
     let (status, range) = match &selection {

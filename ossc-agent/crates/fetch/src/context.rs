@@ -21,7 +21,7 @@ use super::buffers::Buffers;
 use super::checksums::Checksums;
 use super::config::Config;
 use super::connections::Connections;
-use super::error::{Cause, FetchError, LastFailure, RequestError, StartError};
+use super::error::{Cause, FetchError, LastFailure, RequestError, RetryAction, StartError};
 use super::hashers::Hashers;
 use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
@@ -36,7 +36,7 @@ use super::sync::Lock;
 use super::term_limiter::TermLimiter;
 use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
-use ossc_base::{BlockIndex, FileId, Nic};
+use ossc_base::{BlockIndex, FileId, Nic, error_chain};
 use ossc_modeldir::{File, ModelFiles};
 use ossc_peer::Peers;
 use ossc_sys::process;
@@ -306,6 +306,17 @@ impl FetchContext {
     /// Records the cause of a failure that leads to a retry.
     pub(super) fn record_failure(&self, error: &RequestError) {
         self.last_failure.with(|last| *last = LastFailure::new(error));
+    }
+
+    /// Reports a file as refused if `error`, which ended the last try of a request for it, is no outage.
+    ///
+    /// Invalid responses count as a refusal too. A load that exits when it is complete must not keep waiting for a
+    /// server whose responses are all invalid.
+    pub(super) fn report_last_try(&self, file: FileId, error: &RequestError) {
+        let is_invalid = matches!(error, RequestError::Origin(ossc_origin::Error::Protocol { .. }));
+        if is_invalid || error.action() == RetryAction::GiveUp {
+            self.send_event(Event::Refused(file, error_chain(error)));
+        }
     }
 
     /// Fails a file permanently.

@@ -116,7 +116,7 @@ pub(super) enum Cause {
     Write { key: String, range: ByteRange, source: ossc_modeldir::Error },
     #[error(
         "'{key}' has {} {found} instead of {expected}, even after fetching it again; the source is \
-         damaged, or a proxy changes bytes",
+         damaged, or a proxy changes bytes; hint: upload the object again, or check the proxy",
         found.algorithm()
     )]
     Checksum { key: String, expected: Digest, found: Digest },

@@ -44,7 +44,6 @@ use super::error::{Cause, RequestError, RetryAction};
 use super::nic_balancer::NicFailure;
 use super::parts::Part;
 use super::peer_source::{PeerFetch, fetch_from_peers};
-use super::progress::Event;
 use super::queue::Work;
 use super::request_size::RequestSizer;
 use super::retry::Retry;
@@ -735,12 +734,7 @@ fn give_up(transfer: &Transfer<'_>, error: RequestError) {
         true
     };
 
-    // Report invalid responses as a refusal too. A load that exits when it is complete must not keep waiting for a
-    // server whose responses are all invalid.
-    if is_refused || matches!(error, RequestError::Origin(OriginError::Protocol { .. })) {
-        shared.send_event(Event::Refused(transfer.file.id(), error_chain(&error)));
-    }
-
+    shared.report_last_try(transfer.file.id(), &error);
     if readers_wait {
         shared.queue.back_off(&transfer.remaining, shared.retry_policy.retry_pause);
     } else {

@@ -16,6 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use oss_server::Algorithm::{Crc32, Crc32c, Md5, Sha1, Sha256};
 use oss_server::{Config, Dialect, Fault, HubConfig, Object, Operation, Rule, synthetic};
 
+use crate::download::small::{expect_failure, header};
 use crate::download::{MISSING, command, expect};
 use crate::model_dir::verify::{DIFFERENT, INCOMPLETE, verify};
 use crate::{MIB, reader_command};
@@ -317,11 +318,7 @@ fn multipart_etags_are_compared_where_that_is_possible_and_refuse_no_right_file(
     let cases: [(&str, Upload, bool); 3] = [
         ("a usual size", |object| Ok(object.checksum(Md5, &[USUAL])?.without_parts()), true),
         ("another size", |object| Ok(object.checksum(Md5, &[USUAL - 9])?.without_parts()), false),
-        (
-            "another formula",
-            |object| Ok(object.checksum(Md5, PART)?.etag(&"ab".repeat(16)).multipart(4)),
-            false,
-        ),
+        ("another formula", |object| Ok(object.without_crc64().etag(&"ab".repeat(16)).multipart(2)), false),
     ];
     cases.into_iter().try_for_each(|(name, upload, is_compared)| {
         from_store(Dialect::Ceph, || {
@@ -338,6 +335,88 @@ fn multipart_etags_are_compared_where_that_is_possible_and_refuse_no_right_file(
             site.verify_files()
         })
         .context(name)
+    })
+}
+
+/// Downloads a model whose first file always arrives wrong, and expects that this file is refused for its MD5.
+fn expect_damage_is_found(site: &TestNode) -> anyhow::Result<()> {
+    site.origin().server().faults().add(flip(&site.origin().files()[0], 77));
+    let (log, _) = download(site, MISSING)?;
+    ensure!(log.contains("has MD5") && !site.targets()[0].path().exists(), "{log}");
+    Ok(())
+}
+
+#[test]
+fn the_only_upload_in_parts_is_refused_if_it_is_damaged() -> anyhow::Result<()> {
+    from_store(Dialect::Ceph, || {
+        let upload: Upload = |object| {
+            let parts = if object.size() > MIB { PART } else { &[] };
+            object.checksum(Md5, parts)
+        };
+        expect_damage_is_found(&node(FileSystem::Tmpfs, model(), upload)?)
+    })
+}
+
+/// So it is after a copy inside MinIO, which keeps the checksum of parts that the copy does not have.
+#[test]
+fn a_checksum_of_unknown_parts_does_not_hide_the_etag() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let site = node(FileSystem::Tmpfs, model(), |object| object.checksum(Md5, &[]))?;
+        site.origin().server().faults().add(Rule::new(header("x-amz-checksum-crc32", "y/Q5Jg==-3")));
+        expect_damage_is_found(&site)
+    })
+}
+
+#[test]
+fn an_upload_whose_last_part_is_empty_is_verified() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let upload: Upload = |object| object.checksum(Crc32, &[1 << 20, 1 << 20, 0]);
+        let site = node(FileSystem::Tmpfs, shards(1, 2 * MIB), upload)?;
+        let (log, last_line) = download(&site, exit::OK)?;
+        ensure!(!log.contains(MISMATCH) && !last_line.contains(UNVERIFIED), "{log}{last_line}");
+        site.verify_files()
+    })
+}
+
+#[test]
+fn a_head_without_a_length_gives_its_checksum() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let site = node(FileSystem::Tmpfs, model(), Ok)?;
+        let without_length = site.origin().server().faults().add(Rule::new(Fault::Chunked).method("HEAD"));
+        let (log, last_line) = download(&site, exit::OK)?;
+        ensure!(without_length.hits() > 0 && !last_line.contains(UNVERIFIED), "{log}{last_line}");
+        site.verify_files()
+    })
+}
+
+#[test]
+fn a_download_ends_if_every_response_with_a_checksum_is_invalid() -> anyhow::Result<()> {
+    from_store(Dialect::S3, || {
+        let site = node(FileSystem::Tmpfs, model(), Ok)?;
+        site.origin().server().faults().add(Rule::new(header("ETag", "")).method("HEAD"));
+        let download = site.agent().arg("--exit-when-complete").option("--request-tries", "2");
+        expect_failure(&download, MISSING, "no usable ETag").map(drop)
+    })
+}
+
+/// The weights have so many parts that 5 MiB is the only round size that fits. The store does not report the parts.
+#[test]
+fn a_guessed_part_size_refuses_a_file_only_if_another_file_confirms_it_slow() -> anyhow::Result<()> {
+    let files =
+        || vec![ModelFile::synthetic("model.bin", 109 * MIB), ModelFile::synthetic("small.bin", 11 * MIB)];
+
+    from_store(Dialect::Ceph, || {
+        let two_uploaders: Upload = |object| {
+            let part_size = if object.size() > 11 * MIB { (5 << 20) + 4096 } else { 8 << 20 };
+            Ok(object.checksum(Md5, &[part_size])?.without_parts())
+        };
+        let site = node(FileSystem::Tmpfs, files(), two_uploaders)?;
+        let (log, _) = download(&site, exit::OK)?;
+        ensure!(log.matches(NO_MD5).count() == 1, "{log}");
+        site.verify_files()?;
+
+        let one_uploader: Upload = |object| Ok(object.checksum(Md5, &[5 << 20])?.without_parts());
+        expect_damage_is_found(&node(FileSystem::Tmpfs, files(), one_uploader)?)
     })
 }
 

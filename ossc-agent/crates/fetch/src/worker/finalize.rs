@@ -72,6 +72,7 @@ impl<C: Connection + 'static> Worker<C> {
                     cause,
                     "cannot get the checksum of the file from the source; the file stays incomplete, retrying later"
                 );
+                self.shared.report_last_try(file.id(), &error);
                 tokio::task::spawn_local(finalize_later(Arc::clone(&self.shared), file.id()));
                 return false;
             };

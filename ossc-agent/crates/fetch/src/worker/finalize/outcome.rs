@@ -43,7 +43,7 @@ pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -
         }
         Ok(Ok(FinalizeOutcome::Unhashed)) => return false,
         Ok(Ok(FinalizeOutcome::Mismatch { expected, found })) => {
-            return on_mismatch(shared, file, expected, found).await;
+            on_mismatch(shared, file, expected, found).await;
         }
         Ok(Err(error)) => fail_to_finalize(shared, file, error.into()),
         Err(error) => fail_to_finalize(shared, file, error.into()),
@@ -56,17 +56,14 @@ pub(super) fn fail_to_finalize(shared: &FetchContext, file: &File, source: BoxEr
 }
 
 /// Handles a wrong checksum. The file is fetched again or fails, unless the expected checksum may itself be wrong.
-///
-/// The result has the same meaning as the result of [`try_finalize`]: false tells the caller to finalize the file
-/// again. Here that happens when the expected checksum was discarded.
-async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) -> bool {
+async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Digest, found: Digest) {
     let id = file.id();
     // An object may have been uploaded in parts, and its checksum then depends on the sizes of those parts. If the
     // sizes were only inferred, they may be wrong. `doubt` makes the next finalization ask the store for the real
     // sizes. It returns true only once for each file.
     if expected.certainty() == Certainty::Inferred && shared.checksums.doubt(file) {
         shared.queue.retry_finalize(id);
-        return true;
+        return;
     }
 
     // If peers (other nodes) sent some of the blocks, suspect those blocks before the store.
@@ -79,41 +76,32 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         log_mismatch(file, &expected, &found, Some(suspects.len()), what);
         file.invalidate_blocks(&suspects);
         refetch(shared, file);
-        return true;
+        return;
     }
 
     let earlier = shared.checksums.record_mismatch(id, &found);
     let is_first_mismatch = earlier.is_none();
     let is_same_as_before = earlier.as_ref() == Some(&found);
 
-    // In two cases, the expected checksum may be wrong, and not the file. A second download then shows more.
-    //
-    // The first case: the store does not report the sizes of the parts of a multipart upload, so they were guessed.
-    let is_guessed = expected.certainty() == Certainty::Guessed;
-    if is_guessed && is_first_mismatch {
+    // A guessed part size may be wrong, and not the file. A second download shows more.
+    if expected.certainty() == Certainty::Guessed && is_first_mismatch {
         refetch_in_doubt(shared, file, &expected, &found);
-        return true;
-    }
-    // Two downloads agree, so the guess was wrong. Finalize the file again without that checksum.
-    if is_guessed && is_same_as_before {
-        md5_etags::ignore_guess(file);
-        return false;
+        return;
     }
 
-    // The second case: the ETag was taken for an MD5, but may be something else. Such an ETag has 32 digits plus its
-    // quotes. The length check excludes Azure, whose ETags are shorter. Azure reports the MD5 in a separate property,
-    // so that MD5 is never in doubt.
+    // The ETag was taken for an MD5, but may be something else. Such an ETag has 32 digits plus its quotes. The length
+    // check excludes Azure, whose ETags are shorter. Azure reports the MD5 in a separate property, so that MD5 is never
+    // in doubt.
     let is_md5_from_etag = found.algorithm() == Algorithm::Md5 && file.object().etag.as_str().len() > 32;
     if is_md5_from_etag && (is_first_mismatch || is_same_as_before) {
         // The verdict may have to wait for other files, so it gets a task of its own.
         let handle_mismatch =
             on_etag_mismatch(Arc::clone(shared), Arc::clone(file), expected, found, is_first_mismatch);
         tokio::task::spawn_local(handle_mismatch);
-        return true;
+        return;
     }
 
     refetch_or_fail(shared, file, expected, found, is_first_mismatch);
-    true
 }
 
 /// Handles a file whose MD5 differs from its `ETag`.
@@ -128,8 +116,7 @@ async fn on_etag_mismatch(
 ) {
     let verdict = if is_first {
         md5_etags::judge_first_mismatch(&shared, &file).await
-    } else if md5_etags::decide(&shared, &file).await {
-        // Other files have shown that this store's ETags are MD5s.
+    } else if md5_etags::decide(&shared, &file, &expected).await {
         Verdict::Wrong
     } else {
         Verdict::NoMd5

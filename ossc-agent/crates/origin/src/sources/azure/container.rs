@@ -63,7 +63,7 @@ impl Bucket for Container {
         let response = self.0.request(Method::HEAD, key, &[], &[]).await?;
         let header = |name| response.header(name).unwrap_or_default();
 
-        let mut found = head::parse(&self.0, key, &response)?;
+        let mut found = head::parse(&self.0, key, None, &response)?;
         // The blob's type matters, because only the MD5 of a block blob is sure to be up to date.
         found.object.digest = page::md5(header("x-ms-blob-type"), header("content-md5"));
         Ok(found)

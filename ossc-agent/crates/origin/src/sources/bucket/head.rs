@@ -31,8 +31,14 @@ pub(crate) fn is_archived(storage_class: &str, restore: Option<&str>) -> bool {
 /// Parses the response to a HEAD of `key`. The result has no digest, because each store reports that in its own
 /// headers.
 ///
-/// For a symbolic link, the response describes the link's target.
-pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result<ListedObject> {
+/// For a symbolic link, the response describes the link's target. `listed_size` stands in for a `Content-Length` that a
+/// proxy has removed, which RFC 9110, 9.3.2 allows.
+pub(crate) fn parse(
+    session: &Session,
+    key: &str,
+    listed_size: Option<u64>,
+    response: &Response,
+) -> Result<ListedObject> {
     let missing = |name| Error::protocol(&session.object_url(key), format!("no usable {name}"));
     if response.header("etag").is_none()
         && response.header("content-type").is_some_and(|kind| kind.starts_with("text/html"))
@@ -40,7 +46,7 @@ pub(crate) fn parse(session: &Session, key: &str, response: &Response) -> Result
         return Err(session.bad_listing(key, &format!("the response is not an object, but {WEB_PAGE}")));
     }
 
-    let size = response.header("content-length").and_then(|text| text.parse().ok());
+    let size = response.header("content-length").and_then(|text| text.parse().ok()).or(listed_size);
     let modified = response.header("last-modified").and_then(|text| httpdate::parse_http_date(text).ok());
     let object = Object {
         key: key.to_owned(),

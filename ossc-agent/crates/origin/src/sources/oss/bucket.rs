@@ -145,7 +145,7 @@ impl OssBucket {
     /// Fetches an object's metadata with a single HEAD. For a symbolic link, the result has no digest.
     async fn stat_itself(&self, key: &str) -> Result<ListedObject> {
         let response = self.session.request(Method::HEAD, key, &[], &[]).await?;
-        let mut found = head::parse(&self.session, key, &response)?;
+        let mut found = head::parse(&self.session, key, None, &response)?;
         found.object.digest = crc64_xz(&|name| response.header(name));
         Ok(found)
     }

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use async_trait::async_trait;
 use hyper::Method;
 
-use super::checksums::{Offered, offered, rclone_md5};
+use super::checksums::{Offered, offered};
 use super::endpoint::resolve;
 use super::parts::{self, PartRequests};
 use super::stores::DEFAULT_REGION;
@@ -109,7 +109,7 @@ impl HttpSource for S3Bucket {
     }
 
     async fn head(&self, object: &Object, ask: Ask) -> Result<Object> {
-        Ok(self.describe(&object.key, ask).await?.object)
+        Ok(self.describe(&object.key, Some(object.size), ask).await?.object)
     }
 
     fn get_headers(&self, is_whole: bool) -> Headers {
@@ -139,7 +139,7 @@ impl HttpSource for S3Bucket {
             return (None, false);
         }
 
-        match offered(header) {
+        match offered(header).into_iter().next() {
             Some(Offered::Whole(digest)) => (Some(digest), true),
             // A composite checksum is computed from the checksums of the parts of a multipart upload. It is usable only
             // with the sizes of the parts, and finding those sizes takes further requests.
@@ -153,7 +153,7 @@ impl Bucket for S3Bucket {
     const PAGING: Paging = Paging::Plain;
 
     async fn stat(&self, key: &str) -> Result<ListedObject> {
-        self.describe(key, Ask::FirstAndLast).await
+        self.describe(key, None, Ask::FirstAndLast).await
     }
 
     async fn first_stat(&self, key: &str) -> Result<ListedObject> {
@@ -173,7 +173,7 @@ impl Bucket for S3Bucket {
 impl S3Bucket {
     /// Fetches an object's metadata with a HEAD. If the object has a composite checksum, which is computed from the
     /// checksums of its parts, this function sends further HEADs to find the sizes of the parts.
-    async fn describe(&self, key: &str, ask: Ask) -> Result<ListedObject> {
+    async fn describe(&self, key: &str, listed_size: Option<u64>, ask: Ask) -> Result<ListedObject> {
         let is_whole = true;
         let headers = self.get_headers(is_whole);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
@@ -187,25 +187,34 @@ impl S3Bucket {
         }
         let response = response?;
 
-        let mut found = head::parse(&self.session, key, &response)?;
-        let offered = if self.needs_digest_request() {
-            offered(&|name| response.header(name))
+        let mut found = head::parse(&self.session, key, listed_size, &response)?;
+        found.object.digest = if self.needs_digest_request() {
+            let checksums = offered(&|name| response.header(name));
+            self.first_usable(&checksums, &found.object, ask).await
         } else {
-            crc64_xz(&|name| response.header(name)).map(Offered::Whole)
-        };
-        found.object.digest = match offered {
-            Some(Offered::Whole(digest)) => Some(digest),
-            Some(Offered::Composite(digest, count)) => {
-                let with_part_sizes = self.parts.ask(&found.object, &digest, count, ask).await;
-                // The store may not reveal the sizes of the parts. The next choice is an MD5 in the object's metadata,
-                // which exists if the tool rclone uploaded the object. The last resort is to guess the sizes.
-                with_part_sizes
-                    .or_else(|| rclone_md5(&|name| response.header(name)))
-                    .or_else(|| parts::guess(digest, found.object.size, count))
-            }
-            None => None,
+            crc64_xz(&|name| response.header(name))
         };
         Ok(found)
+    }
+
+    /// Chooses the checksum that verifies `object`. A composite one is usable only with the sizes of its parts.
+    async fn first_usable(&self, checksums: &[Offered], object: &Object, ask: Ask) -> Option<Digest> {
+        // All composite checksums of an object have the same parts, so the store is asked only once.
+        if let Some(Offered::Composite(digest, count)) = checksums.first()
+            && let Some(digest) = self.parts.ask(object, digest, *count, ask).await
+        {
+            return Some(digest);
+        }
+
+        let whole = |checksum: &Offered| match checksum {
+            Offered::Whole(digest) => Some(digest.clone()),
+            Offered::Composite(..) => None,
+        };
+        let guessed = |checksum: &Offered| match checksum {
+            Offered::Whole(_) => None,
+            Offered::Composite(digest, count) => parts::guess(digest.clone(), object.size, *count),
+        };
+        checksums.iter().find_map(whole).or_else(|| checksums.iter().find_map(guessed))
     }
 }
 

@@ -1,10 +1,11 @@
-//! Finds a checksum of an S3 object in the headers of a response.
+//! Finds the checksums of an S3 object in the headers of a response.
 //!
-//! The checksum is used to verify the downloaded file. Stores offer different headers, which are tried in this order:
+//! The first checksum that can be used verifies the downloaded file. They are tried in this order:
 //!
 //! 1. S3's `x-amz-checksum-*`, with the fastest algorithm first.
 //! 2. Google's `x-goog-hash`.
 //! 3. The ETag, if it is an MD5.
+//! 4. The MD5 that rclone stores in the metadata of a multipart upload (rclone.org/s3, section `Hashes`).
 //!
 //! Sources: docs.aws.amazon.com "Checking object integrity for data uploads", cloud.google.com "Hashes and ETags". This
 //! module does no I/O.
@@ -15,8 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use crate::http_source::HeaderLookup;
 use ossc_base::{Algorithm, Digest, Polynomial};
 
-/// The headers that carry a checksum in base64, ordered from the fastest to the slowest algorithm. The first header
-/// that is present is used.
+/// The headers that carry a checksum in base64, ordered from the fastest to the slowest algorithm.
 const HEADERS: [(&str, Algorithm); 5] = [
     ("x-amz-checksum-crc64nvme", Algorithm::Crc64(Polynomial::Nvme)),
     ("x-amz-checksum-crc32c", Algorithm::Crc32c),
@@ -35,10 +35,10 @@ pub(super) enum Offered {
     Composite(Digest, u32),
 }
 
-/// Finds the checksum in the response to a HEAD, or to a GET without a range.
-pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
+/// Returns the checksums in the response to a HEAD, or to a GET without a range, with the best first.
+pub(super) fn offered(header: HeaderLookup<'_>) -> Vec<Offered> {
     // Strip the quotes, and the `W/` that marks a weak ETag.
-    let etag = header("etag")?.trim_start_matches("W/").trim_matches('"');
+    let etag = header("etag").unwrap_or_default().trim_start_matches("W/").trim_matches('"');
     // For a multipart upload, a checksum or an ETag ends with the number of parts, as in `VALUE-12`.
     let part_count_in = |text: &str| text.rsplit_once('-')?.1.parse::<u32>().ok().filter(|parts| *parts > 0);
 
@@ -65,10 +65,10 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
 
     let google_checksum = || {
         let crc32c = header("x-goog-hash")?.split(',').find_map(|hash| hash.trim().strip_prefix("crc32c="));
-        decode(Algorithm::Crc32c, crc32c?)
+        decode(Algorithm::Crc32c, crc32c?).map(Offered::Whole)
     };
 
-    // As a last resort, use the ETag, which is normally an MD5. For a multipart upload, the ETag is the MD5 of the
+    // The ETag is normally an MD5. For a multipart upload, the ETag is the MD5 of the
     // parts' MD5s. The ETag is not an MD5 if the object is encrypted with a key from the Key Management Service (KMS)
     // or with a customer's key.
     let has_kms_key = header("x-amz-server-side-encryption").is_some_and(|kind| kind != "AES256");
@@ -85,19 +85,14 @@ pub(super) fn offered(header: HeaderLookup<'_>) -> Option<Offered> {
         }
     };
 
-    if let Some(checksum) = HEADERS.into_iter().find_map(s3_checksum) {
-        return Some(checksum);
-    }
-    if let Some(digest) = google_checksum() {
-        return Some(Offered::Whole(digest));
-    }
-    md5()
-}
+    let rclone_md5 = || {
+        let is_multipart = etag.contains('-');
+        let digest = decode(Algorithm::Md5, header("x-amz-meta-md5chksum")?)?;
+        is_multipart.then_some(Offered::Whole(digest))
+    };
 
-/// Returns the MD5 of the whole object, which rclone stores in the metadata of a multipart upload (rclone.org/s3,
-/// section `Hashes`).
-pub(super) fn rclone_md5(header: HeaderLookup<'_>) -> Option<Digest> {
-    decode(Algorithm::Md5, header("x-amz-meta-md5chksum")?)
+    let others = [google_checksum(), md5(), rclone_md5()];
+    HEADERS.into_iter().map(s3_checksum).chain(others).flatten().collect()
 }
 
 fn decode(algorithm: Algorithm, base64: &str) -> Option<Digest> {
@@ -132,7 +127,7 @@ mod tests {
             let find = |name: &str| {
                 headers.iter().chain([&("etag", etag)]).find(|(known, _)| *known == name).map(|pair| pair.1)
             };
-            let found = match offered(&find) {
+            let found = match offered(&find).first() {
                 Some(Offered::Whole(digest)) => format!("{} {digest}", digest.algorithm()),
                 Some(Offered::Composite(digest, parts)) => {
                     format!("{} {digest} of {parts}", digest.algorithm())

@@ -17,6 +17,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 use tokio::sync::Semaphore;
 
+use crate::error::Error;
 use crate::http_source::Ask;
 use crate::session::Session;
 use ossc_base::{Algorithm, Certainty, Digest, Object};
@@ -27,7 +28,6 @@ const MAX_PARTS: u32 = 10_000;
 /// objects of a bucket together.
 const MAX_REQUESTS: usize = 32;
 const MIB: u64 = 1 << 20;
-const MEGABYTE: u64 = 1_000_000;
 /// The default part sizes of common upload tools: 8 MiB for `aws` and boto3, 16 for mc, 50 for s5cmd, 15 for s3cmd, and
 /// 5 for rclone.
 const USUAL_SIZES: [u64; 5] = [8 * MIB, 16 * MIB, 50 * MIB, 15 * MIB, 5 * MIB];
@@ -91,15 +91,18 @@ impl PartRequests {
 
     async fn size_of(&self, key: &str, number: u32) -> Option<u64> {
         let number = number.to_string();
-        let response = self.session.request(Method::HEAD, key, &[("partNumber", &number)], &[]).await.ok()?;
-        response.header("content-length")?.parse().ok()
+        match self.session.request(Method::HEAD, key, &[("partNumber", &number)], &[]).await {
+            Ok(response) => response.header("content-length")?.parse().ok(),
+            // No range describes an empty part, so MinIO answers "range not satisfiable".
+            Err(Error::Service(refusal)) if refusal.status == 416 => Some(0),
+            Err(_) => None,
+        }
     }
 }
 
 /// Adds a guessed part size to the composite checksum `digest`.
 ///
-/// The guess is the first of `USUAL_SIZES` that splits an object of `size` bytes into `count` parts. Uploaders choose a
-/// whole number of MiB or MB. So the guess counts as certain if no other such size gives `count` parts.
+/// The guess is the first of `USUAL_SIZES` that splits an object of `size` bytes into `count` parts.
 ///
 /// This function guesses only for an MD5. If a file does not match an MD5, the file is merely downloaded once more. If
 /// it does not match any other checksum, the download fails, so a wrong guess would do harm.
@@ -110,11 +113,7 @@ pub(super) fn guess(digest: Digest, size: u64, count: u32) -> Option<Digest> {
 
     let gives_same_count = |part: &u64| size.div_ceil(*part) == u64::from(count);
     let part = USUAL_SIZES.into_iter().find(gives_same_count)?;
-    // The sizes that give `count` parts form one interval. So it is enough to test the guess's nearest neighbours: the
-    // whole MiB and the whole MB on either side.
-    let nearest = [part - MIB, part + MIB, part - part % MEGABYTE, part.next_multiple_of(MEGABYTE)];
-    let certainty = if nearest.iter().any(gives_same_count) { Certainty::Guessed } else { Certainty::Known };
-    Some(digest.by_parts(NonZeroU64::new(part)?, certainty))
+    Some(digest.by_parts(NonZeroU64::new(part)?, Certainty::Guessed))
 }
 
 #[cfg(test)]
@@ -122,11 +121,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_usual_size_is_known_if_no_other_round_size_gives_as_many_parts() {
+    fn the_guess_is_a_usual_size_that_gives_as_many_parts() {
         for (algorithm, size_mib, count, wanted) in [
             (Algorithm::Md5, 20, 3, Some((8, Certainty::Guessed))),
-            (Algorithm::Md5, 4800, 600, Some((8, Certainty::Known))),
-            (Algorithm::Md5, 4800, 320, Some((15, Certainty::Known))),
+            (Algorithm::Md5, 4800, 600, Some((8, Certainty::Guessed))),
+            (Algorithm::Md5, 4800, 320, Some((15, Certainty::Guessed))),
             (Algorithm::Md5, 120, 3, Some((50, Certainty::Guessed))),
             (Algorithm::Md5, 4800, 480, None),
             (Algorithm::Crc32, 4800, 600, None),
