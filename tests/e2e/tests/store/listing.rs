@@ -90,8 +90,7 @@ fn oss_symlinks_are_followed() -> anyhow::Result<()> {
     let server = site.origin().server();
     server.put("shared/weights", Object::synthetic(7, 3 * MIB));
     put(&site, "linked.bin", Object::link("shared/weights"));
-    put(&site, "notes.txt", Object::link("shared/nothing"));
-    load(&site, &[])?.expect_event("symlink_skipped", &["notes.txt", "SymlinkTargetNotExist"])?;
+    load(&site, &[])?;
     ensure!(extra_files(&site)? == ["linked.bin"], "{:?}", extra_files(&site)?);
     let target = Target::new(site.model_dir().join("linked.bin"), Content::Synthetic(7));
     target.verify_file(3 * MIB)?;
@@ -104,10 +103,15 @@ fn oss_symlinks_are_followed() -> anyhow::Result<()> {
     manifest(&site, &["new-key".as_ref(), "--dir".as_ref(), keys.as_os_str()])?;
     let (key, out) = (keys.join("manifest-key.pem"), site.scratch_dir().join("manifest"));
     let create = ["create".as_ref(), "--key".as_ref(), key.as_os_str(), "--out".as_ref(), out.as_os_str()];
-    manifest(&site, &create)?;
-    // For weights, a link without a target is an error.
-    put(&site, "lost.safetensors", Object::link("shared/nothing"));
-    expect_failure(&site.agent(), exit::REFUSED, &["lost.safetensors", "SymlinkTargetNotExist"])
+    manifest(&site, &create)
+}
+
+#[test]
+fn an_oss_symlink_without_a_target_is_an_error_unless_it_is_excluded() -> anyhow::Result<()> {
+    let site = site(Config::default())?;
+    put(&site, "notes.txt", Object::link("shared/nothing"));
+    expect_failure(&site.agent(), exit::REFUSED, &["notes.txt", "SymlinkTargetNotExist", "--exclude"])?;
+    load(&site, &["--exclude", "notes.txt"]).map(drop)
 }
 
 #[test]
@@ -152,18 +156,17 @@ fn folder_markers_are_no_files() -> anyhow::Result<()> {
 }
 
 #[test]
-fn keys_without_a_valid_path_are_skipped() -> anyhow::Result<()> {
+fn a_key_without_a_valid_path_is_an_error_unless_it_is_excluded() -> anyhow::Result<()> {
     let site = site(Config::default())?;
-    let long = "x".repeat(256);
-    for name in ["/notes.txt", "a//b.txt", "../../up.txt", &long, "folder/", "README", "README/x"] {
+    let long = format!("{}.txt", "x".repeat(256));
+    for name in ["/notes.txt", "a//b.txt", "../../up.txt", &long, "folder.txt/"] {
         put(&site, name, Object::bytes("x"));
+        expect_failure(&site.agent(), exit::LOCAL, &[name])?;
+        load(&site, &["--exclude", "*.txt"])?;
+        ensure!(extra_files(&site)?.is_empty(), "{:?}", extra_files(&site)?);
+        site.origin().server().delete(&format!("{PREFIX}{name}"));
     }
-    put(&site, "readme", Object::bytes("y"));
-    let skipped = "../../up.txt (not a valid file name)";
-    load(&site, &[])?.expect_event("invalid_objects_skipped", &[skipped])?;
-    ensure!(extra_files(&site)? == ["README/", "README/x", "readme"], "{:?}", extra_files(&site)?);
-    put(&site, "a//model.safetensors", Object::bytes("x"));
-    expect_failure(&site.agent(), exit::LOCAL, &["a//model.safetensors", "empty component"])
+    Ok(())
 }
 
 #[test]

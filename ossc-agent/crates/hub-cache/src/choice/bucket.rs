@@ -58,7 +58,16 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
             has_known_weights && is_training_file_or_main_weights(name)
         }
     };
-    all_names.into_iter().filter(|name| read.contains(name) || !is_unneeded(name)).collect()
+    let (needed, unneeded): (Vec<_>, Vec<_>) =
+        objects.iter().partition(|object| read.contains(&object.name) || !is_unneeded(&object.name));
+
+    // If the only weights are in a folder such as `onnx/`, the model is meant for a program that reads that folder.
+    let has_weights =
+        |objects: &[&Object]| objects.iter().any(|object| is_weights(&object.name, object.size));
+    if has_weights(&unneeded) && !has_weights(&needed) {
+        return all_names;
+    }
+    needed.into_iter().map(|object| object.name.clone()).collect()
 }
 
 /// Whether a file is a training file, or holds the main weights in one of the known formats.

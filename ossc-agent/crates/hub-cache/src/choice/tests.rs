@@ -127,3 +127,13 @@ fn a_download_has_all_files_but_one_gguf_model() {
     let left_out: Vec<_> = listing.excluded.iter().map(|object| object.name.as_str()).collect();
     assert_eq!(left_out, ["m-Q4_0.gguf", "mmproj-F32.gguf"]);
 }
+
+#[test]
+fn a_copy_of_a_bucket_has_all_files_if_no_weights_would_be_left() {
+    let copy = |names: &[&str]| {
+        let objects: Vec<_> = names.iter().copied().map(object).collect();
+        Vec::from_iter(bucket::files_to_copy(&objects, ["config.json".to_owned()].into()))
+    };
+    assert_eq!(copy(&["config.json", "onnx/model.onnx"]), ["config.json", "onnx/model.onnx"]);
+    assert_eq!(copy(&["config.json", "onnx/model.onnx", "w.safetensors"]), ["config.json", "w.safetensors"]);
+}

@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
 use crate::error::{Error, Result, sanitize_for_log};
-use crate::list::choose::{Selection, is_weight, select_some, summarize_names};
+use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::provider::Provider;
@@ -427,6 +427,13 @@ impl Directory {
                         folders.push((path, key, path_inodes));
                         continue;
                     }
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        // An entry that is no link was removed during the listing.
+                        if !path.is_symlink() {
+                            continue;
+                        }
+                        refuse(&format!("it is a broken link: {error}; hint: skip it with --exclude"))
+                    }
                     metadata => metadata.and_then(|metadata| self.describe(&path, key.clone(), &metadata)),
                 };
                 walked.add(key, object);
@@ -461,24 +468,9 @@ impl Walked {
     }
 
     /// Applies the patterns, and fails if a selected entry cannot be an object.
-    ///
-    /// A broken link normally causes only a warning, and is skipped. But a broken link with the name of a weight file
-    /// or a JSON file is an error.
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
         let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
-        let (mut chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
-
-        let is_dangling = |ListedObject { object, .. }: &mut ListedObject| {
-            self.errors.get(&object.key).is_some_and(|error| error.kind() == io::ErrorKind::NotFound)
-                && !is_weight(&object.name)
-                && !object.name.ends_with(".json")
-        };
-        let names: Vec<_> =
-            chosen.extract_if(.., is_dangling).map(|entry| directory.url(&entry.object.key)).collect();
-        if !names.is_empty() {
-            let links = summarize_names(&names, names.len());
-            tracing::warn!(event = "broken_links_skipped", links, "skipped broken links");
-        }
+        let (chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
 
         if let Some((key, error)) =
             chosen.iter().find_map(|entry| self.errors.remove_entry(&entry.object.key))

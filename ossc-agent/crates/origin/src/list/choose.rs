@@ -4,10 +4,9 @@
 //!
 //! - *Folder markers*. A bucket has no real folders, so some tools create an empty object to stand for one.
 //! - Files that tools keep next to a model, and files that the patterns of `--include` and `--exclude` rule out.
-//! - Objects whose names cannot be file names.
 //!
-//! An object with an invalid name stays if the name suggests weights, because the model would be incomplete without it.
-//! The download then fails in the crate `modeldir`, with an error that names the object.
+//! An object whose name cannot be a file name stays, because the model would be incomplete without it. The download
+//! then fails in the crate `modeldir`, with an error that names the object.
 //!
 //! Empty files such as `.keep` are treated like any other file. They cost nothing, and a copy without them would differ
 //! from the bucket.
@@ -19,26 +18,6 @@ use ossc_base::{ByteSize, Object, validate_object_name};
 
 /// Suffix with which Hadoop's clients mark a folder.
 const HADOOP_MARKER: &str = "_$folder$";
-/// Suffixes of weight files, and of the index that maps weights to files.
-const WEIGHT_SUFFIXES: [&str; 17] = [
-    ".safetensors",
-    ".gguf",
-    ".ggml",
-    ".bin",
-    ".pt",
-    ".pth",
-    ".ckpt",
-    ".onnx",
-    ".onnx_data",
-    ".h5",
-    ".msgpack",
-    ".npz",
-    ".pdparams",
-    ".tflite",
-    ".engine",
-    ".llamafile",
-    ".index.json",
-];
 /// Maximum number of names in one log line.
 const MAX_LOGGED_NAMES: usize = 5;
 
@@ -54,15 +33,10 @@ pub(crate) struct SkippedObjects {
 
 impl SkippedObjects {
     pub(crate) fn add(&mut self, listed: &ListedObject) {
-        self.add_with(listed, "");
-    }
-
-    /// Counts an object. `reason` follows the object's name in the log.
-    fn add_with(&mut self, listed: &ListedObject, reason: &str) {
         self.objects += 1;
         self.bytes = self.bytes.saturating_add(listed.object.size);
         if self.names.len() < MAX_LOGGED_NAMES {
-            self.names.push(format!("{}{reason}", sanitize_for_log(&listed.object.name)));
+            self.names.push(sanitize_for_log(&listed.object.name));
         }
     }
 
@@ -77,13 +51,12 @@ struct Skipped {
     folders: SkippedObjects,
     tool_files: SkippedObjects,
     excluded: SkippedObjects,
-    invalid: SkippedObjects,
 }
 
 impl Skipped {
     /// Logs one line for each reason that applies.
     fn log(&self) {
-        let Self { folders, tool_files, excluded, invalid } = self;
+        let Self { folders, tool_files, excluded } = self;
 
         if folders.objects > 0 {
             tracing::info!(
@@ -110,14 +83,6 @@ impl Skipped {
             "objects excluded by --include and --exclude"
             );
         }
-        if invalid.objects > 0 {
-            tracing::warn!(
-                event = "invalid_objects_skipped",
-                objects = invalid.summary(),
-                "skipped objects that cannot be stored as files; \
-                 hint: rename them in the source if the model needs them"
-            );
-        }
     }
 }
 
@@ -130,12 +95,6 @@ pub fn summarize_names(first: &[String], count: usize) -> String {
         0 => names,
         more => format!("{names} and {more} more"),
     }
-}
-
-/// Whether the name belongs to a weight file or to an index of weight files. A model is incomplete without such a file.
-pub(crate) fn is_weight(name: &str) -> bool {
-    let name = name.trim_end_matches('/').to_ascii_lowercase();
-    WEIGHT_SUFFIXES.iter().any(|end| name.ends_with(end))
 }
 
 /// The objects of a model, and the objects that the patterns excluded.
@@ -180,30 +139,24 @@ fn select_model_objects(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> S
         {
             entry.object.name = format!("{folder}/");
         }
-        // An empty object with the name of a folder only marks that folder.
-        if entry.is_empty() && is_parent {
+        // An empty object with the name of a folder only marks that folder. A marker such as `a//` has no folder to create.
+        let folder = entry.object.name.strip_suffix('/');
+        let marks_no_folder = folder.is_some_and(|folder| validate_object_name(folder).is_err());
+        if entry.is_empty() && (is_parent || marks_no_folder) {
             skipped.folders.add(&entry);
             continue;
         }
 
         match patterns.classify(&entry.object.name, &mut matched_patterns) {
-            FilterResult::Included => {}
+            FilterResult::Included => chosen.push(entry),
             FilterResult::DefaultExcluded => {
                 skipped.tool_files.add(&entry);
                 excluded_objects.push(entry.object);
-                continue;
             }
             FilterResult::Excluded => {
                 skipped.excluded.add(&entry);
                 excluded_objects.push(entry.object);
-                continue;
             }
-        }
-
-        // Skip an object with an invalid name, unless it may contain weights (see the header of this file).
-        match invalid_name_reason(&entry, is_parent) {
-            Some(reason) if !is_weight(&entry.object.name) => skipped.invalid.add_with(&entry, reason),
-            _ => chosen.push(entry),
         }
     }
 
@@ -234,22 +187,6 @@ fn has_children(sorted: &[ListedObject], name: &str) -> bool {
 fn is_redundant_hadoop_marker(sorted: &[ListedObject], entry: &ListedObject) -> bool {
     let Some(folder) = entry.object.name.strip_suffix(HADOOP_MARKER) else { return false };
     entry.is_empty() && (folder.is_empty() || has_children(sorted, folder))
-}
-
-/// Returns the reason why the object cannot be stored as a file, or `None` if it can. `is_parent` means that other
-/// objects lie below the object's name. The crate `modeldir` checks all names again.
-fn invalid_name_reason(entry: &ListedObject, is_parent: bool) -> Option<&'static str> {
-    let name = entry.object.name.as_str();
-    let path = name.strip_suffix('/').unwrap_or(name);
-    if validate_object_name(path).is_err() {
-        Some(" (not a valid file name)")
-    } else if name.ends_with('/') && entry.object.size > 0 {
-        Some(" (the name of a folder, but the object has content)")
-    } else if is_parent {
-        Some(" (there is a folder of the same name)")
-    } else {
-        None
-    }
 }
 
 #[cfg(test)]
@@ -298,22 +235,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn invalid_keys_are_skipped() {
+    fn an_invalid_key_is_kept_unless_it_only_marks_a_folder() {
         let long = "x".repeat(256);
-        for odd in ["/a.txt", "a//b", "../up", "a/./b", "nul\0", &long, "folder/"] {
-            assert_eq!(chosen(&[(odd, 1), ("model.safetensors", 1)]), ["model.safetensors"], "{odd:?}");
+        for odd in ["/a.txt", "a//b", "../up", "a/./b", "nul\0", &long, "folder/", "z/x"] {
+            assert_eq!(chosen(&[(odd, 1), ("z", 1)]).len(), 2, "{odd:?}");
         }
-        assert_eq!(chosen(&[("notes", 1), ("notes/a", 1), ("w.bin", 1)]), ["notes/a", "w.bin"]);
-        // Names that differ only in case or Unicode form are different files.
-        let twins = [("README.md", 1), ("e\u{301}", 1), ("readme.md", 1), ("\u{e9}", 1)];
-        assert_eq!(chosen(&twins).len(), 4);
-    }
-
-    #[test]
-    fn invalid_keys_of_weight_files_are_kept() {
-        for odd in ["../model.safetensors", "/Model.GGUF", "a//x.bin", "a//model.safetensors.index.json"] {
-            assert_eq!(chosen(&[(odd, 1), ("z", 1)]).len(), 2, "{odd}");
-        }
-        assert_eq!(chosen(&[("w.bin", 1), ("w.bin/x", 1)]).len(), 2);
+        assert_eq!(chosen(&[("/", 0), ("a//", 0), ("z", 1)]), ["z"]);
     }
 }

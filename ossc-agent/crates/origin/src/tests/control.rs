@@ -118,13 +118,13 @@ async fn empty_object_with_children_is_a_directory_marker() {
 }
 
 #[tokio::test]
-async fn symlinks_are_resolved_and_dangling_ones_skipped() {
-    for (lost, is_loaded) in [("m%2Flost.txt", true), ("m%2Flost.gguf", false)] {
+async fn symlinks_are_resolved_and_a_dangling_one_is_an_error() {
+    for (link, is_loaded) in [("m%2Fb", true), ("m%2Flost.txt", false)] {
         let server = MockServer::start(move |seen| match seen.head.starts_with("HEAD") {
             true if seen.head.contains("/m/lost") => response(404, "", ""),
             true => response(200, &format!("x-oss-object-type: Symlink\r\n{HEAD_OF_OBJECT}"), ""),
             false => {
-                let MockResponse::Send(bytes) = page(&["m%2Fa", lost, "m%2Fz"], None) else { unreachable!() };
+                let MockResponse::Send(bytes) = page(&["m%2Fa", link, "m%2Fz"], None) else { unreachable!() };
                 let text = String::from_utf8(bytes).unwrap();
                 let (_, body) = text.split_once("\r\n\r\n").unwrap();
                 response(200, "", &body.replace("<Size>7</Size>", "<Type>Symlink</Type><Size>0</Size>"))
@@ -133,7 +133,7 @@ async fn symlinks_are_resolved_and_dangling_ones_skipped() {
         let found = list(&server, "m/").await;
         assert_eq!(found.is_ok(), is_loaded, "{found:?}");
         if let Ok(found) = found {
-            assert_eq!(names(&found), ["a", "z"]);
+            assert_eq!(names(&found), ["a", "b", "z"]);
             assert!(found.iter().all(|object| (object.size, object.crc64()) == (77, None)), "{found:?}");
         }
     }

@@ -5,13 +5,13 @@
 
 use std::collections::HashSet;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::Method;
 
 use super::page::{Cursor, Page, Paging, parse};
 use crate::error::{Error, Result};
 use crate::http_source::HttpSource;
-use crate::list::choose::{Selection, is_weight, select_some};
+use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 
@@ -221,8 +221,6 @@ async fn list_all_pages<B: Bucket>(bucket: &B, prefix: &str) -> Result<Vec<Liste
 
 /// Sends a HEAD for each symbolic link, and replaces the link's size and version with those of its target.
 ///
-/// A link without a readable target is skipped. For a weight file, such a link is an error instead.
-///
 /// This function also sends a HEAD for each archived object in S3, because S3's listing does not show whether the
 /// object has been restored.
 async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> Result<Vec<ListedObject>> {
@@ -230,21 +228,9 @@ async fn resolve_symlinks<B: Bucket>(bucket: &B, listed: Vec<ListedObject>) -> R
     let needs_head = |entry: &ListedObject| entry.is_symlink || (entry.is_archived && listing_hides_restores);
     let (entries_to_stat, mut found): (Vec<_>, Vec<_>) = listed.into_iter().partition(needs_head);
 
-    let stat = |link: ListedObject| async move { (bucket.stat(&link.object.key).await, link.object.key) };
-    let mut requests = stream::iter(entries_to_stat).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
-    while let Some(response) = requests.next().await {
-        match response {
-            (Ok(entry), _) => found.push(entry),
-            (Err(Error::Service(error)), key) if (400..500).contains(&error.status) && !is_weight(&key) => {
-                tracing::warn!(
-                    event = "symlink_skipped",
-                    %error,
-                    "skipped a symbolic link whose target cannot be read; hint: check the link in the bucket"
-                );
-            }
-            (Err(error), _) => return Err(error),
-        }
-    }
+    let stat = |link: ListedObject| async move { bucket.stat(&link.object.key).await };
+    let requests = stream::iter(entries_to_stat).map(stat).buffer_unordered(SYMLINK_CONCURRENCY);
+    found.extend(requests.try_collect::<Vec<_>>().await?);
 
     found.sort_by(|a, b| a.object.key.cmp(&b.object.key));
     Ok(found)

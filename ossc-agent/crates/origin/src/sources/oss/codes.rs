@@ -59,6 +59,7 @@ const CODES: &[Row] = &[
         Reaction::ByStatus,
         "OSS needs the bucket in the host name: set the endpoint by name, not by IP address",
     ),
+    ("SymlinkTargetNotExist", Reaction::ByStatus, "correct the symbolic link, or skip it with --exclude"),
     ("UserDisable", Reaction::ByStatus, DISABLED),
     ("InDebt", Reaction::ByStatus, DISABLED),
     ("BucketDisable", Reaction::ByStatus, DISABLED),
