@@ -11,7 +11,7 @@ use super::source_url::{self, SourceUrl};
 use super::{Addressing, Config, Environment, Error, Flags, hub};
 use ossc_base::text::{escape_control, unquote};
 use ossc_base::{Nic, env_vars};
-use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, SettingError, Settings};
+use ossc_origin::{AddressingStyle, CredentialSource, KINDS, Kind, OSS, S3, SettingError, Settings};
 
 /// Builds the configuration of one source.
 ///
@@ -79,6 +79,12 @@ pub(super) fn check(
         // Lend the warnings to the kind, which may add its own. They are moved back below.
         warnings: std::mem::take(warnings),
     };
+    if let Some(profile) = kind_settings.profile.filter(|_| is_profile_flag && *kind != S3) {
+        let wanted =
+            format!("only S3 and Google Cloud Storage have profiles; hint: omit it for {}", config.url());
+        return Err(Error::invalid_value("--profile", escape_control(profile), &wanted));
+    }
+    config.proxy_variables = kind_settings.proxy_variables();
     (kind.configure)(&mut config, &mut kind_settings)?;
     *warnings = kind_settings.warnings;
 

@@ -68,7 +68,6 @@ impl LocatedSource {
             uses_path_style: endpoint.uses_path_style(),
             // While the credentials are suspended, requests are sent without them.
             is_anonymous: credentials.is_suspended(),
-            uses_fallback_token: credentials.uses_fallback(),
             version: source.save_version(),
             connections: dialer.idle_connections(),
         }
@@ -96,7 +95,6 @@ impl LocatedSource {
         }
 
         credentials.set_suspended(saved.is_anonymous);
-        credentials.set_uses_fallback(saved.uses_fallback_token);
         source.restore_version(saved.version);
         dialer.adopt(&saved.connections);
     }

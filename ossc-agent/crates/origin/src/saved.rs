@@ -40,10 +40,6 @@ pub(crate) struct SavedSource {
     pub(crate) uses_path_style: bool,
     /// Whether requests are anonymous, because a model hub rejected the stored token but accepted a request without it.
     pub(crate) is_anonymous: bool,
-    /// Whether a model hub refused the stored token that the variable `HF_PROFILE` selects, but accepted the default
-    /// token.
-    #[serde(default)]
-    pub(crate) uses_fallback_token: bool,
     pub(crate) version: SavedVersion,
     /// Another process gets no connections, because it cannot continue their TLS sessions.
     #[serde(skip)]

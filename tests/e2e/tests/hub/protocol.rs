@@ -38,32 +38,36 @@ fn a_profile_of_the_hubs_client_selects_its_token() -> anyhow::Result<()> {
     let download =
         |profile| site.of(ON_HUGGING_FACE).env("HF_HOME", site.path("hf")).env("HF_PROFILE", profile);
 
-    site.expect_loaded(&download("agent").env("HF_TOKEN", "hf_other"))?;
+    site.expect_loaded(&download("agent").env("HF_TOKEN", "hf_other")).map(drop)
+}
 
-    // `HF_TOKEN` is valid here too, but is not needed.
-    let log = site.expect_loaded(&download("agent"))?.log_text();
-    ensure!(!log.contains("hub_profile_"), "{log}");
+#[test]
+fn no_other_token_stands_in_for_a_profile_that_is_missing_or_refused() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::HuggingFace, Config::default())?;
+    site.write("hf/stored_tokens", "[oauth-expired]\nhf_token = hf_expired\n")?;
+    site.write("hf/token", oss_server::ACCESS_KEY_SECRET)?;
+    let download = site.of(ON_HUGGING_FACE).env("HF_HOME", site.path("hf"));
+    site.expect_loaded(&download)?;
+
+    for (profile, words) in
+        [("unknown", "there is no such profile"), ("expired", "come from profile expired")]
+    {
+        expect_failure(&download.clone().env("HF_PROFILE", profile), exit::REFUSED, words)?;
+    }
     Ok(())
 }
 
 #[test]
-fn the_usual_token_stands_in_for_a_profile_that_is_missing_or_refused() -> anyhow::Result<()> {
+fn the_switch_against_implicit_tokens_leaves_only_a_token_that_is_asked_for() -> anyhow::Result<()> {
     let site = SmallDownload::new(Dialect::HuggingFace, Config::default())?;
-    site.write("hf/stored_tokens", "[oauth-expired]\nhf_token = hf_expired\n")?;
     site.write("hf/token", oss_server::ACCESS_KEY_SECRET)?;
-    let download =
-        |profile| site.of(ON_HUGGING_FACE).env("HF_HOME", site.path("hf")).env("HF_PROFILE", profile);
+    let download = site.of(ON_HUGGING_FACE).env("HF_HOME", site.path("hf"));
+    let download = download.env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1");
 
-    for (profile, warning) in [("unknown", "hub_profile_missing"), ("expired", "hub_profile_refused")] {
-        for start in [download(profile), download(profile).env_remove("HF_TOKEN")] {
-            let log = site.expect_loaded(&start)?.log_text();
-            ensure!(log.contains(warning), "{log}");
-        }
-        download(profile).env("HF_TOKEN", "hf_other").run()?.expect_status(exit::REFUSED)?;
-    }
-
-    // This variable hides the stored tokens, but not `HF_TOKEN`.
-    site.expect_loaded(&download("expired").env("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")).map(drop)
+    download.run()?.expect_status(exit::REFUSED)?;
+    site.expect_loaded(&download.clone().option("--credentials", "env"))?;
+    site.expect_loaded(&download.clone().option("--credentials", "file").env("HF_TOKEN", "hf_other"))?;
+    download.option("--credentials", "env").env_remove("HF_TOKEN").run()?.expect_status(exit::REFUSED)
 }
 
 #[test]

@@ -243,8 +243,7 @@ fn settings_that_are_not_used_are_named() {
     for (variable, value, words) in [
         ("AWS_CONFIG_FILE", "/no/such", "/no/such is not used"),
         ("AWS_CONFIG_FILE", large, large),
-        ("AWS_PROFILE", "typo", "no profile 'typo'"),
-        ("HTTPS_PROXY", "socks5://u:HUSH@proxy:1", "HTTPS_PROXY is not used"),
+        ("AWS_PROFILE", "default", "no profile 'default'"),
         (
             "OSSC_FROM",
             "https://m-1.s3.amazonaws.com/x?X-Amz-Signature=HUSH",
@@ -263,6 +262,30 @@ fn settings_that_are_not_used_are_named() {
             .warnings
             .is_empty()
     );
+}
+
+#[test]
+fn no_other_identity_stands_in_for_one_that_cannot_be_used() {
+    let refusal =
+        |flags, pairs: &[(&str, &str)]| with_file("{}", flags, &env(pairs)).err().unwrap().to_string();
+
+    let keys_and_profile =
+        [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret"), ("AWS_PROFILE", "typo")];
+    assert!(refusal(Flags::default(), &keys_and_profile).contains("no such profile"));
+
+    let token_without_role = [("AWS_WEB_IDENTITY_TOKEN_FILE", "/token")];
+    assert!(refusal(Flags::default(), &token_without_role).contains("AWS_ROLE_ARN is not"));
+
+    let profile = Flags { profile: Some("ml".to_owned()), ..Flags::default() };
+    assert!(refusal(profile, &[("OSSC_FROM", "hf://org/name")]).contains("--profile"));
+
+    let alibaba_profile = [
+        ("OSSC_FROM", "oss://models/"),
+        ("OSS_ENDPOINT", "http://oss:1"),
+        ("ALIBABA_CLOUD_CREDENTIALS_FILE", "/keys"),
+        ("ALIBABA_CLOUD_PROFILE", "ml"),
+    ];
+    assert!(refusal(Flags::default(), &alibaba_profile).contains("only the default profile"));
 }
 
 #[test]

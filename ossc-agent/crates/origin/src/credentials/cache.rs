@@ -43,7 +43,6 @@ pub(crate) struct CredentialCache {
     /// query runs at a time.
     last_attempt: tokio::sync::Mutex<LastAttempt>,
     is_suspended: AtomicBool,
-    uses_fallback: AtomicBool,
 }
 
 /// The keys that requests currently use, with their expiry.
@@ -73,7 +72,6 @@ impl CredentialCache {
             cached: RwLock::new(None),
             last_attempt: tokio::sync::Mutex::default(),
             is_suspended: AtomicBool::new(false),
-            uses_fallback: AtomicBool::new(false),
         }
     }
 
@@ -87,29 +85,6 @@ impl CredentialCache {
     /// Whether requests are anonymous because of [`Self::set_suspended`].
     pub(crate) fn is_suspended(&self) -> bool {
         self.is_suspended.load(Ordering::Relaxed)
-    }
-
-    /// Switches to [`CredentialSource::fallback`], or back. A switch drops the cached keys.
-    ///
-    /// The fallback is a second source, which is tried if the server refuses the keys of the first source.
-    pub(crate) fn set_uses_fallback(&self, uses_fallback: bool) {
-        let used_fallback = self.uses_fallback.swap(uses_fallback, Ordering::Relaxed);
-        if used_fallback != uses_fallback {
-            *ignore_poison(self.cached.write()) = None;
-        }
-    }
-
-    /// Whether the keys come from the source's fallback because of [`Self::set_uses_fallback`].
-    pub(crate) fn uses_fallback(&self) -> bool {
-        self.uses_fallback.load(Ordering::Relaxed)
-    }
-
-    /// The source from which the keys come now.
-    fn active_source(&self) -> &CredentialSource {
-        match self.source.fallback() {
-            Some(fallback) if self.uses_fallback() => fallback,
-            _ => &self.source,
-        }
     }
 
     /// Returns the keys to sign with. Queries the source if no keys are cached, or if the cached keys expire soon.
@@ -182,7 +157,7 @@ impl CredentialCache {
         last_attempt: &mut LastAttempt,
         dialer: &Dialer,
     ) -> Result<ActiveCredentials, CredentialsError> {
-        let result = self.active_source().fetch(TokenClient::new(dialer, &self.clock)).await;
+        let result = self.source.fetch(TokenClient::new(dialer, &self.clock)).await;
         last_attempt.ended = Some(Instant::now());
         last_attempt.failure = result.as_ref().err().cloned();
 
@@ -190,7 +165,7 @@ impl CredentialCache {
         let old = self.cached();
         // Log which source is used, but only once: at the first successful query.
         if let (Ok(found), None) = (&result, &old) {
-            let source = if found.is_some() { self.active_source() } else { &CredentialSource::Anonymous };
+            let source = if found.is_some() { &self.source } else { &CredentialSource::Anonymous };
             tracing::info!(event = "credentials_found", source = source.name(), "using credentials");
         }
 

@@ -50,15 +50,12 @@ pub enum CredentialSource {
     /// A file with an access token for a model hub. If the file is empty or missing, requests are anonymous.
     TokenFile(PathBuf),
     /// A named login (a *profile*) of Hugging Face's client. The client keeps the tokens of its profiles in the file
-    /// `stored_tokens`. If that file lacks the profile, `fallback` applies.
+    /// `stored_tokens`.
     HubProfile {
         /// The path of `stored_tokens`.
         path: PathBuf,
         /// The value of `HF_PROFILE`.
         name: String,
-        /// The source that would apply without `HF_PROFILE`. Up to release 0.6.0, ossc ignored `HF_PROFILE` and always
-        /// used this source.
-        fallback: Box<Self>,
     },
     /// The role of this virtual machine in Alibaba Cloud (ECS) or AWS (EC2).
     InstanceRole(InstanceRole),
@@ -88,11 +85,7 @@ impl CredentialSource {
                     Err(_) if !path.exists() => return Ok(None),
                     token => Credentials::bearer(token?.trim()),
                 },
-                Self::HubProfile { path, name, fallback } => match profile_token(path, name).await {
-                    Some(token) => token,
-                    // A recursive async call must be boxed.
-                    None => return Box::pin(fallback.fetch(client)).await,
-                },
+                Self::HubProfile { path, name } => profile_token(path, name).await?,
                 Self::InstanceRole(role) => role.fetch(client).await?,
                 Self::Oidc(oidc) => oidc.fetch(client).await?,
                 Self::Provider(provider) => return provider.0.fetch(client).await,
@@ -118,18 +111,10 @@ impl CredentialSource {
             Self::Static(_, [id, secret]) => format!("{id} and {secret}"),
             Self::Token(_, variable) => (*variable).to_owned(),
             Self::File(path) | Self::TokenFile(path) => format!("file {}", path.display()),
-            Self::HubProfile { path, name, .. } => format!("profile {name} in {}", path.display()),
+            Self::HubProfile { path, name } => format!("profile {name} in {}", path.display()),
             Self::InstanceRole(role) => role.name(),
             Self::Oidc(oidc) => format!("OIDC role {}", oidc.role_arn),
             Self::Provider(provider) => provider.0.name(),
-        }
-    }
-
-    /// The source to try if the server refuses the keys of this one.
-    pub(crate) fn fallback(&self) -> Option<&Self> {
-        match self {
-            Self::HubProfile { fallback, .. } => Some(fallback),
-            _ => None,
         }
     }
 
@@ -139,22 +124,16 @@ impl CredentialSource {
     }
 }
 
-/// Reads the token of a Hugging Face profile, or warns if there is none.
+/// Reads the token of a Hugging Face profile.
 ///
 /// The lookup follows `_get_token_from_profile` of `huggingface_hub` 2.9.
-async fn profile_token(path: &Path, name: &str) -> Option<Credentials> {
-    // A file that cannot be read has no token either.
-    let text = file::read_text(path, ossc_sys::user_path::open).await.unwrap_or_default();
+async fn profile_token(path: &Path, name: &str) -> Result<Credentials, CredentialsError> {
+    let advice = "correct or unset HF_PROFILE, or run `hf auth login`";
+    let read = file::read_text(path, ossc_sys::user_path::open).await;
+    let text = read.map_err(|reason| CredentialsError::permanent(reason).with_advice(advice))?;
 
-    let token = ini::find(&text, &[&format!("oauth-{name}")], "hf_token");
-    if token.is_none() {
-        tracing::warn!(
-            event = "hub_profile_missing",
-            profile = name,
-            path = %path.display(),
-            "HF_PROFILE names no stored token that can be read, so HF_TOKEN or the active login applies, if any; \
-             hint: correct HF_PROFILE, or run `hf auth login`"
-        );
+    match ini::find(&text, &[&format!("oauth-{name}")], "hf_token") {
+        Some(token) => Ok(Credentials::bearer(&token)),
+        None => Err(CredentialsError::permanent("there is no such profile").with_advice(advice)),
     }
-    token.map(|token| Credentials::bearer(&token))
 }

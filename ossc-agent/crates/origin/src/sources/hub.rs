@@ -19,6 +19,7 @@ use crate::provider::{Provider, Reaction, Row};
 use crate::settings::{SettingError, Settings, Variables};
 use ossc_base::Polynomial;
 use ossc_http::secret::Secret;
+use ossc_http::uri;
 
 /// The error codes of hubs, each with the client's reaction and a hint for the user.
 ///
@@ -83,7 +84,7 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
         return Some(format!("wait {wait}{token_advice}"));
     }
 
-    let endpoint = &source.endpoint;
+    let endpoint = uri::without_secrets(&source.endpoint);
     // For a hub, the field `bucket` holds the model's name, `ORG/NAME`.
     let model = &source.bucket;
     let answer = error.service().map(|service| (service.status, service.code.as_str()));
@@ -125,11 +126,11 @@ pub(crate) fn configure(
     if config.endpoint.is_empty() {
         endpoint.trim_end_matches('/').clone_into(&mut config.endpoint);
     }
-    config.proxy_variables = settings.proxy_variables();
 
     let credentials = match settings.credentials {
         "anonymous" => None,
-        "auto" | "env" | "file" => settings.named_file()?.map(CredentialSource::TokenFile).or(client_token),
+        "env" => client_token,
+        "auto" | "file" => settings.named_file()?.map(CredentialSource::TokenFile).or(client_token),
         other => {
             return Err(SettingError::invalid(
                 "credentials",

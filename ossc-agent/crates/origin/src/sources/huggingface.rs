@@ -77,49 +77,39 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     hub::configure(config, settings, endpoint, token)
 }
 
-/// Returns the token that huggingface_hub would use (`get_token` in its `utils/_auth.py`).
+/// Returns the token that huggingface_hub would send (`get_token_to_send` in its `utils/_headers.py`).
 ///
-/// With `HF_PROFILE`, that client uses only the profile's token. ossc falls back to the token that would apply without
-/// a profile. Releases of ossc up to 0.6.0 ignored the variable, and commands that worked then must keep working.
+/// `--credentials env` and `--credentials file` ask for the token in that place, which is then not an implicit one.
 fn client_token(config: &Config, settings: &Settings<'_>) -> Option<CredentialSource> {
+    let env = settings.env;
+    let in_variables = hub::token_in_variables(config, settings);
+
+    match settings.credentials {
+        "env" => in_variables,
+        "file" => stored_token(settings),
+        _ if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) => None,
+        _ if env.get("HF_PROFILE").is_some() => stored_token(settings),
+        _ => in_variables.or_else(|| stored_token(settings)),
+    }
+}
+
+/// Returns the token that `hf auth login` has stored: that of `HF_PROFILE`, or else that of the active login.
+fn stored_token(settings: &Settings<'_>) -> Option<CredentialSource> {
     let env = settings.env;
     let home = settings.engine_home.as_deref();
 
     // The token file is `HF_TOKEN_PATH`, or else the file `token` in the home folder of huggingface_hub.
     let configured_path = env.get("HF_TOKEN_PATH").map(|path| expand(path, env, home));
-    let mut token_file = configured_path.or_else(|| Some(client_home(env, home)?.join("token")));
-    if env.get_bool("HF_HUB_DISABLE_IMPLICIT_TOKEN") == Some(true) {
-        token_file = None;
-    }
+    let token_file = configured_path.or_else(|| Some(client_home(env, home)?.join("token")))?;
 
-    let in_variables = hub::token_in_variables(config, settings);
-    let Some(token_file) = token_file else { return in_variables };
-
-    // The tokens of all profiles are in a file beside the token file.
-    let path = token_file.with_file_name("stored_tokens");
-    let usual = in_variables.unwrap_or(CredentialSource::TokenFile(token_file));
-    match env.get("HF_PROFILE") {
-        Some(name) => {
-            Some(CredentialSource::HubProfile { path, name: name.to_owned(), fallback: Box::new(usual) })
-        }
-        None => Some(usual),
-    }
-}
-
-/// Whether the token may come from a file that `hf auth login` has written.
-fn has_token_file(source: &CredentialSource) -> bool {
-    match source {
-        CredentialSource::TokenFile(path) => path.exists(),
-        CredentialSource::HubProfile { path, fallback, .. } => path.exists() || has_token_file(fallback),
-        _ => false,
-    }
-}
-
-/// Whether the hub denies access. It answers 404 for a private model that the token's account may not see.
-fn is_denied(error: &Error) -> bool {
-    error
-        .service()
-        .is_some_and(|refusal| matches!(refusal.status, 401 | 403 | 404) && !refusal.is_from_proxy())
+    Some(match env.get("HF_PROFILE") {
+        // The tokens of all profiles are in a file beside the token file.
+        Some(name) => CredentialSource::HubProfile {
+            path: token_file.with_file_name("stored_tokens"),
+            name: name.to_owned(),
+        },
+        None => CredentialSource::TokenFile(token_file),
+    })
 }
 
 /// Returns the repository's folder in the cache of huggingface_hub.
@@ -224,7 +214,8 @@ impl HuggingFace {
         let target = self.revision_target();
         let ask = || self.repository.get(&target, &[]);
         let credentials = &self.repository.session.credentials;
-        let has_token_file = has_token_file(&credentials.source);
+        let has_token_file =
+            matches!(&credentials.source, CredentialSource::TokenFile(path) if path.exists());
 
         let mut refusal = match ask().await {
             Err(Error::Service(refusal))
@@ -250,47 +241,6 @@ impl HuggingFace {
         credentials.set_suspended(false);
         refusal.wrong_settings.push("if the token has expired, `hf auth login` renews it".to_owned());
         Err(Error::Service(refusal))
-    }
-
-    /// Makes a request, and falls back to another token if the hub denies access to the token of `HF_PROFILE`.
-    ///
-    /// The fallback is the token that applies without a profile. If it succeeds, all later requests use it.
-    async fn with_fallback_token<T, Answer>(&self, ask: impl Fn() -> Answer) -> Result<T>
-    where
-        Answer: Future<Output = Result<T>>,
-    {
-        let credentials = &self.repository.session.credentials;
-        let Some(fallback) = credentials.source.fallback() else { return ask().await };
-
-        let refusal = match ask().await {
-            Err(refusal) if is_denied(&refusal) && !credentials.uses_fallback() => refusal,
-            result => return result,
-        };
-
-        // `ask_for_commit` may have switched to anonymous requests. That works even for a model with restricted access,
-        // because the hub tells everybody its commit. So switch tokens on again for the fallback.
-        let was_suspended = credentials.is_suspended();
-        credentials.set_suspended(false);
-        credentials.set_uses_fallback(true);
-
-        match ask().await {
-            Ok(answer) => {
-                tracing::warn!(
-                    event = "hub_profile_refused",
-                    source = fallback.name(),
-                    "the hub refuses the token of HF_PROFILE, so HF_TOKEN or the active login applies; \
-                     hint: unset HF_PROFILE, or run `hf auth login` to renew its token"
-                );
-                Ok(answer)
-            }
-            Err(error) => {
-                credentials.set_uses_fallback(false);
-                credentials.set_suspended(was_suspended);
-                // Report the first refusal only if the fallback was denied too. An outage must be reported as such,
-                // because ossc may start a program from its local copy during an outage, but not after a refusal.
-                Err(if is_denied(&error) { refusal } else { error })
-            }
-        }
     }
 
     /// Lists the files of the pinned commit.
@@ -342,7 +292,7 @@ impl HttpSource for HuggingFace {
     }
 
     async fn list(&self, filter: &ObjectFilter) -> Result<Selection> {
-        self.with_fallback_token(|| self.list_files(filter)).await
+        self.list_files(filter).await
     }
 
     fn save_version(&self) -> SavedVersion {
@@ -398,7 +348,7 @@ impl HttpSource for HuggingFace {
     }
 
     async fn commit(&self) -> Result<Option<String>> {
-        let commit = self.with_fallback_token(|| self.pinned()).await?;
+        let commit = self.pinned().await?;
         Ok(Some(commit.id.clone()))
     }
 }

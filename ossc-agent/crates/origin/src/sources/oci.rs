@@ -83,7 +83,6 @@ pub(crate) static OCI: Kind = Kind {
 /// Chooses the registry's endpoint and the source of the credentials.
 fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
-    config.proxy_variables = settings.proxy_variables();
     if config.endpoint.is_empty() {
         config.endpoint = reference::endpoint(&config.bucket);
     }
@@ -94,13 +93,13 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
         Some(CredentialSource::Token(Secret::new(text), name))
     });
     let credentials_file = settings.named_file()?.map(CredentialSource::File);
+    let usual_file = || usual_file(config, settings).map(CredentialSource::File);
 
     let credentials = match settings.credentials {
         "anonymous" => None,
         "env" => from_variable,
-        "auto" | "file" => credentials_file
-            .or(from_variable)
-            .or_else(|| usual_file(config, settings).map(CredentialSource::File)),
+        "file" => credentials_file.or_else(usual_file),
+        "auto" => credentials_file.or(from_variable).or_else(usual_file),
         other => {
             return Err(SettingError::invalid(
                 "credentials",

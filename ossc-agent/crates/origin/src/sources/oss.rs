@@ -88,6 +88,8 @@ fn in_domain(address: &WebAddress<'_>, domain: AliyunEndpoint) -> Parsed {
 /// The path of the credentials file, relative to the home directory. The OSS Connector and Alibaba Cloud's command-line
 /// tool use the same file.
 const HOME_CREDENTIALS_FILE: &str = ".alibabacloud/credentials";
+/// The variable with which Alibaba Cloud's clients choose a profile of that file.
+const PROFILE: &str = "ALIBABA_CLOUD_PROFILE";
 
 /// Checks that an endpoint is set, and chooses the credentials.
 ///
@@ -112,6 +114,15 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     }
 
     config.credentials = credentials(settings)?;
+
+    // Alibaba Cloud's clients would take other keys from the file than ossc does.
+    if let CredentialSource::File(_) = config.credentials
+        && let Some(name) = settings.env.get(PROFILE).filter(|name| *name != "default")
+    {
+        let wanted = "only the default profile of a credentials file is read; \
+             hint: unset the variable, and pass a file with the profile's keys as --credentials-file";
+        return Err(SettingError::invalid(PROFILE, name, wanted));
+    }
     Ok(())
 }
 

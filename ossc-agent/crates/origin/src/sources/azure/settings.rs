@@ -65,8 +65,6 @@ impl<'a> ConnectionString<'a> {
 
 /// Completes `config` with the account, the endpoint and the credentials.
 pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
-    config.proxy_variables = settings.proxy_variables();
-
     let bucket = config.bucket.clone();
     let endpoint = config.endpoint.clone();
     // The bucket is `CONTAINER` or `CONTAINER@ACCOUNT`.

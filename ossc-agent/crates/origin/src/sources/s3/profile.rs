@@ -237,8 +237,12 @@ impl AwsProfile {
                         "credential_source {wanted} is unknown, or its variables are not set"
                     ));
                 }
-                // The role names no source of keys, so ignore the role and use the profile's own keys.
-                (None, None) => break self.keys(section),
+                (None, None) => {
+                    break Err(
+                        "its role_arn has no source_profile, credential_source or web_identity_token_file"
+                            .to_owned(),
+                    );
+                }
             }
         };
 
@@ -293,7 +297,7 @@ impl AwsProfile {
 
         let Some(login) = section.get("sso_session").or_else(|| section.get("sso_start_url")) else {
             let reason = if section.exists() {
-                "it has no aws_access_key_id, credential_process, login_session, sso_session, or role_arn with a source"
+                "it has no aws_access_key_id, credential_process, login_session, sso_session or role_arn"
             } else {
                 "there is no such profile"
             };

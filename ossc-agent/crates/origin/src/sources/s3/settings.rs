@@ -33,6 +33,8 @@ use ossc_sys::{small_file, user_path};
 
 /// The environment variables of a key pair: the key's id, its secret, and an optional session token.
 const KEY_PAIR: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+/// Environment variable with the path of the token of a web identity.
+const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 /// Environment variable that makes clients ignore any endpoint in other variables or in a profile.
 const IGNORE_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
 /// Maximum size of a JSON credentials file, in bytes.
@@ -54,7 +56,6 @@ pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) 
 /// Fills in the endpoint, the region and the credentials of `config`.
 pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
-    config.proxy_variables = settings.proxy_variables();
 
     let mut profile = profile(settings, config.region.clone())?;
     // Read the credentials file and the config file.
@@ -77,10 +78,14 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
         settings.profile = None;
     }
     if settings.profile.is_some() && !section.exists() {
-        settings.warn(format!(
-            "the AWS config and credentials files have no profile '{}'",
-            text::escape_control(&name)
-        ));
+        let name = text::escape_control(&name);
+        // `auto` would go on to other keys.
+        if settings.credentials.eq_ignore_ascii_case("auto") && name != "default" {
+            let wanted = "the AWS config and credentials files have no such profile; \
+                 hint: correct or remove --profile or AWS_PROFILE";
+            return Err(SettingError::invalid("profile", &name, wanted));
+        }
+        settings.warn(format!("the AWS config and credentials files have no profile '{name}'"));
     }
 
     if !settings.has_endpoint_in_url {
@@ -190,6 +195,11 @@ fn credentials(
         // A key id that is set to the empty string asks for anonymous access.
         "auto" if settings.is_set_empty(KEY_PAIR[0]) => Ok(CredentialSource::Anonymous),
         "auto" => {
+            // A key pair in the environment takes precedence over everything else.
+            if let Some(keys) = settings.key_pair(KEY_PAIR)? {
+                return Ok(keys);
+            }
+
             let are_files_requested =
                 settings.profile.is_some() || settings.credentials_file.is_some() || is_json;
             let found = if settings.has_endpoint_in_url {
@@ -200,11 +210,13 @@ fn credentials(
                 oidc
             } else if are_files_requested || has_keys {
                 Some(shared_files)
+            } else if env.get(TOKEN_FILE).is_some() {
+                // The machine's role must not stand in for that of the pod.
+                return Err(SettingError::IncompleteKeyPair { given: TOKEN_FILE, missing: "AWS_ROLE_ARN" });
             } else {
                 aws_machine_role(config, env)
             };
-            // A key pair in the environment takes precedence over everything that was found above.
-            Ok(settings.key_pair(KEY_PAIR)?.or(found).unwrap_or(CredentialSource::Anonymous))
+            Ok(found.unwrap_or(CredentialSource::Anonymous))
         }
         _ => {
             let wanted = "write auto, env, file, instance, container, oidc or anonymous";
@@ -262,7 +274,7 @@ fn web_identity(env: &dyn Variables, sts_url: String) -> Option<CredentialSource
     Some(CredentialSource::Oidc(Oidc {
         is_aws: true,
         role_arn: env.get("AWS_ROLE_ARN")?.to_owned(),
-        token_file: env.get("AWS_WEB_IDENTITY_TOKEN_FILE")?.into(),
+        token_file: env.get(TOKEN_FILE)?.into(),
         session_name: env.get("AWS_ROLE_SESSION_NAME").unwrap_or("ossc-agent").to_owned(),
         sts_url,
         ..Oidc::default()

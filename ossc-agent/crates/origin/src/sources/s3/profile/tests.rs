@@ -72,7 +72,8 @@ fn roles_are_assumed_with_the_keys_of_their_source_profile() {
                       role_arn = inner\nsource_profile = base\nservices = here\n[services here]\nsts =\n  \
                       endpoint_url = http://sts:1\n[profile loop]\nrole_arn = x\nsource_profile = pool\n\
                       [profile pool]\nrole_arn = y\nsource_profile = loop\n[profile lost]\nrole_arn = z\n\
-                      source_profile = gone\n";
+                      source_profile = gone\n[profile half]\nrole_arn = h\naws_access_key_id = AK\n\
+                      aws_secret_access_key = SK\n";
     let (_folder, mut ml) = profile("ml", credentials, config);
     let (keys, roles) = ml.read().unwrap();
     assert!(matches!(keys, ProfileKeys::Keys(keys) if keys.access_key_id == "AK"));
@@ -90,7 +91,9 @@ fn roles_are_assumed_with_the_keys_of_their_source_profile() {
     ml.region = Some("cn-north-1".to_owned());
     let role = ml.read().unwrap().1.pop().unwrap();
     assert_eq!(role.sts_url, "https://sts.cn-north-1.amazonaws.com.cn");
-    for (name, words) in [("loop", "too many"), ("lost", "source_profile gone: there is no such")] {
+    for (name, words) in
+        [("loop", "too many"), ("lost", "source_profile gone: there is no such"), ("half", "role_arn has no")]
+    {
         let (_folder, profile) = profile(name, credentials, config);
         let error = profile.read().err().unwrap();
         assert!(error.contains(words), "{error}");
