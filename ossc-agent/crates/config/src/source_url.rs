@@ -82,8 +82,11 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
 ///
 /// The password is hidden. The query is removed, because a query may contain a signature.
 pub(super) fn shown(text: &str) -> String {
+    if has_login(text) {
+        return escape_control(&ossc_origin::without_secrets(text));
+    }
     let (url, _) = split_query(text);
-    escape_control(&without_password(url))
+    escape_control(url)
 }
 
 /// Splits a URL before the `?` that starts its query.
@@ -103,19 +106,19 @@ pub(super) fn folder_of(text: &str) -> String {
     format!("{folder}{query}")
 }
 
-/// Hides the credentials in `SCHEME://USER:TOKEN@HOST`, a form that users copy from `git clone`.
-fn without_password(url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    match rest.split_once('@') {
-        // An `@` after a slash belongs to the path.
-        Some((user, _)) if user.contains('/') => url.to_owned(),
-        // `USER:PASSWORD@` is always a secret. In an HTTP address, `TOKEN@` may be one too.
-        Some((user, place)) if user.contains(':') || is_http_address(url) => {
-            format!("{scheme}://***@{place}")
-        }
-        // There is no `@`, or the text before it is the name of a profile.
-        _ => url.to_owned(),
-    }
+/// Whether the URL has the form `SCHEME://USER:TOKEN@HOST`, which users copy from `git clone`.
+///
+/// Other uses of `@` name a profile, an account, a revision or a digest.
+fn has_login(url: &str) -> bool {
+    let (_, rest) = url.split_once("://").unwrap_or_default();
+    // A secret key of AWS may contain a slash, so the `@` may come after this first part.
+    let first_part = rest.split('/').next().unwrap_or_default();
+    let is_port = |text: &str| text.parse::<u16>().is_ok();
+
+    let has_password =
+        rest.contains('@') && first_part.split_once(':').is_some_and(|(_, after)| !is_port(after));
+    let has_token = is_http_address(url) && first_part.contains('@');
+    has_password || has_token
 }
 
 /// Whether `name` is a valid name for a model on a hub, such as `ORG/NAME`.
@@ -261,6 +264,8 @@ mod tests {
             ("http://user:HUSH@mirror.example/org/name", "***@mirror.example"),
             ("https://HUSH@mirror.example/org/name", "***@mirror.example"),
             ("hf://user:HUSH@org/name", "***@org/name"),
+            ("https://user:HU@HUSH@mirror.example/org/name", "***@mirror.example"),
+            ("s3://AKIAID:HUSH/HUSH@bucket/x", "***@bucket/x"),
             ("s3://fast--use1-az4--x-s3/x", "S3 Express"),
             ("arn:aws:s3:eu-west-1:123:accesspoint/models", "alias"),
             ("https://minio.example:9000/models/x", "--endpoint"),

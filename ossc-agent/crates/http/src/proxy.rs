@@ -29,6 +29,9 @@ use super::secret::Secret;
 /// `User-Agent` of every request; identifies the agent in the bucket's access log.
 pub const AGENT: &str = concat!("ossc-agent/", env!("CARGO_PKG_VERSION"));
 
+const UNSUPPORTED_SCHEME: &str = "the scheme of a proxy must be http, not socks5 or https; \
+     hint: name an HTTP proxy, or remove the setting to connect directly";
+
 /// An HTTP proxy. Its `Display` and `Debug` output omit the user name and the password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proxy {
@@ -59,7 +62,7 @@ impl Proxy {
         let rest = match text.split_once("://") {
             None => text,
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
-            Some(_) => return Err("the scheme of a proxy must be http"),
+            Some(_) => return Err(UNSUPPORTED_SCHEME),
         };
         let (user_info, rest) = match rest.rsplit_once('@') {
             Some((user_info, rest)) => (Some(user_info), rest),

@@ -3,6 +3,9 @@
 //! The rules are those of Python's urllib, because the `aws` command and the clients of the model hubs use that
 //! library. As in curl, `NO_PROXY` may also list networks such as `10.0.0.0/8`. Requests to this machine and to the
 //! cloud's metadata service never use a proxy.
+//!
+//! A variable whose proxy cannot be used, such as a SOCKS proxy, is an error for each server to which it applies. No
+//! request goes past such a proxy.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,20 +14,30 @@ use super::address;
 use super::authority::Authority;
 use super::proxy::Proxy;
 
+/// A variable names a proxy that ossc cannot use. The message omits the value, which may contain a password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the proxy in {variable} cannot be used: {reason}")]
+pub struct UnusableProxy {
+    /// The name of the variable.
+    pub variable: String,
+    /// What is wrong with its value.
+    pub reason: &'static str,
+}
+
 /// The proxies that the environment variables specify.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyVariables {
     /// For servers without TLS.
-    pub http: Option<Arc<Proxy>>,
+    pub http: Option<Result<Arc<Proxy>, UnusableProxy>>,
     /// For servers with TLS.
-    pub https: Option<Arc<Proxy>>,
+    pub https: Option<Result<Arc<Proxy>, UnusableProxy>>,
     /// The value of `NO_PROXY`, in lower case.
     pub no_proxy: String,
 }
 
 impl ProxyVariables {
     /// Returns `server` with its `proxy` field set according to the environment variables.
-    pub fn apply(&self, server: Authority) -> Authority {
+    pub fn apply(&self, server: Authority) -> Result<Authority, UnusableProxy> {
         let is_local = server.host == "localhost" || server.host.parse().is_ok_and(address::is_local);
         let is_direct = is_local || self.no_proxy.split([',', ' ']).any(|entry| is_exception(entry, &server));
 
@@ -35,7 +48,7 @@ impl ProxyVariables {
         } else {
             self.http.clone()
         };
-        Authority { proxy, ..server }
+        Ok(Authority { proxy: proxy.transpose()?, ..server })
     }
 }
 

@@ -63,6 +63,20 @@ pub fn split_target(url: &str) -> (&str, String) {
     (address, [path, query].concat())
 }
 
+/// Returns the address of a server for a message: without its login, and without its query, which may be a signature.
+pub fn without_secrets(address: &str) -> String {
+    let (before_query, query) = address.split_once('?').unwrap_or((address, ""));
+    // The `?` may be part of a password.
+    let is_login_cut = query.contains('@');
+    let (scheme, rest) = before_query.split_at(before_query.find("://").map_or(0, |at| at + "://".len()));
+
+    match rest.rsplit_once('@') {
+        _ if is_login_cut => format!("{scheme}***"),
+        Some((_, server)) => format!("{scheme}***@{server}"),
+        None => before_query.to_owned(),
+    }
+}
+
 /// Decodes a percent-encoded text, such as a key in a listing. Returns `None` if the result is not UTF-8.
 pub fn decode(encoded: &str) -> Option<Cow<'_, str>> {
     percent_decode_str(encoded).decode_utf8().ok()
@@ -79,6 +93,19 @@ mod tests {
             "dir%20a/%E6%A8%A1%E5%9E%8B%2Bv1%20%28q4_k_m%29~%21%2A%27.gguf"
         );
         assert_eq!(query(&[("prefix", "a/b c"), ("empty", ""), ("a", "1")]), "a=1&empty&prefix=a%2Fb%20c");
+    }
+
+    #[test]
+    fn an_address_is_shown_without_login_and_query() {
+        for (address, shown) in [
+            ("https://host:1/path", "https://host:1/path"),
+            ("https://user:HUSH@host/path?sig=HUSH", "https://***@host/path"),
+            ("https://user:HU@SH/HUSH@host", "https://***@host"),
+            ("https://user:HUSH?HUSH@host", "https://***"),
+            ("HUSH@host", "***@host"),
+        ] {
+            assert_eq!(without_secrets(address), shown);
+        }
     }
 
     #[test]

@@ -242,8 +242,7 @@ impl Config {
     /// requests contain no bucket.
     pub(crate) fn plain_endpoint(&self) -> Result<Endpoint> {
         let (server, base) = uri::split_address(self.endpoint.trim());
-        let server =
-            Authority::parse(server).map_err(|reason| Error::setting("endpoint", &self.endpoint, reason))?;
+        let server = Authority::parse(server).map_err(|reason| Error::endpoint(&self.endpoint, reason))?;
         let mut endpoint = Endpoint::new(
             self.provider(),
             server,
@@ -274,8 +273,10 @@ impl Config {
         };
         // The proxy from the settings takes precedence. Otherwise, look up which proxy the environment variables
         // prescribe for this endpoint.
-        let env_proxy = || self.proxy_variables.apply(endpoint.authority().clone()).proxy;
-        let endpoint_proxy = proxy.clone().or_else(env_proxy);
+        let endpoint_proxy = match &proxy {
+            Some(proxy) => Some(Arc::clone(proxy)),
+            None => self.proxy_variables.apply(endpoint.authority().clone())?.proxy,
+        };
 
         // A web API (a hub or a registry) needs TLS even at an http endpoint, because it may redirect to an https
         // address.

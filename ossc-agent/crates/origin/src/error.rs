@@ -14,7 +14,8 @@ pub use self::service::ServiceError;
 pub(super) use self::service::{ErrorResponse, REGION_HEADER, sanitize_for_log};
 use crate::provider::Reaction;
 use ossc_base::{ByteSize, ETag};
-use ossc_http::proxy;
+use ossc_http::proxy_variables::UnusableProxy;
+use ossc_http::{proxy, uri};
 
 /// The result of an operation of this crate.
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -96,6 +97,12 @@ impl From<CredentialsError> for Error {
     }
 }
 
+impl From<UnusableProxy> for Error {
+    fn from(UnusableProxy { variable, reason }: UnusableProxy) -> Self {
+        Self::Setting { setting: "the proxy in", value: variable, reason }
+    }
+}
+
 impl ossc_http::request_observer::RequestError for Error {
     fn code(&self) -> Option<&str> {
         self.service().map(|service| service.code.as_str())
@@ -105,6 +112,14 @@ impl ossc_http::request_observer::RequestError for Error {
 impl Error {
     pub(super) fn setting(setting: &'static str, value: &str, reason: &'static str) -> Self {
         Self::Setting { setting, value: value.to_owned(), reason }
+    }
+
+    /// Builds the error for an endpoint, which it shows without a login or a signature.
+    pub(super) fn endpoint(text: &str, reason: &'static str) -> Self {
+        let has_login =
+            "a login in the address is not supported; hint: remove it, and pass keys or a token instead";
+        let reason = if text.contains('@') { has_login } else { reason };
+        Self::setting("endpoint", &uri::without_secrets(text), reason)
     }
 
     pub(super) fn transport(target: &str, step: &'static str, source: io::Error) -> Self {

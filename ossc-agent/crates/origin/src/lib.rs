@@ -77,4 +77,5 @@ pub use ossc_http::proxy_variables::ProxyVariables;
 pub use ossc_http::request_observer::Observers;
 pub use ossc_http::secret::Secret;
 pub use ossc_http::tls::TlsError;
+pub use ossc_http::uri::without_secrets;
 pub use ossc_http::{AuditLog, Sink, export_spans, origin_of};

@@ -237,7 +237,8 @@ impl Session {
         // A proxy from the settings applies to every server. Without such a proxy, the environment variables decide
         // separately for each host. The storage may then need another proxy than the hub.
         if self.proxy.is_none() && !route.is_at_hub {
-            route.server = self.dialer.proxies.apply(route.server);
+            route.server =
+                self.dialer.proxies.apply(route.server).map_err(|unusable| unusable.to_string())?;
         }
         // A mirror may redirect to the hub itself, which may receive the token.
         if self.routes.hub_origins.contains(&route.server.origin().as_str()) {

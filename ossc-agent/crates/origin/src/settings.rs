@@ -12,7 +12,7 @@ use super::credentials::source::CredentialSource;
 use super::location::Location;
 use ossc_base::text::{parse_bool, unquote};
 use ossc_http::proxy::Proxy;
-use ossc_http::proxy_variables::ProxyVariables;
+use ossc_http::proxy_variables::{ProxyVariables, UnusableProxy};
 use ossc_http::secret::Secret;
 
 /// The name of the credential file that a systemd unit may pass to ossc (`LoadCredential=` in systemd.exec(5)).
@@ -116,8 +116,9 @@ impl<'a> Settings<'a> {
         }
     }
 
-    /// Returns the proxies from the environment variables. An invalid proxy is skipped with a warning.
-    pub(crate) fn proxy_variables(&mut self) -> ProxyVariables {
+    /// Returns the proxies from the environment variables.
+    #[must_use]
+    pub fn proxy_variables(&self) -> ProxyVariables {
         let env = self.env;
         // Returns the spelling in which a variable is set. The name in lower case takes precedence over the name in
         // upper case, even if its value is empty.
@@ -128,14 +129,9 @@ impl<'a> Settings<'a> {
         let value = |name: &str| find_spelling(name).and_then(|name| Some((env.get(&name)?, name)));
 
         let [http, https] = ["HTTP_PROXY", "HTTPS_PROXY"].map(|name| {
-            let (text, name) = value(name).or_else(|| value("ALL_PROXY"))?;
-            match Proxy::parse(&Secret::new(text)) {
-                Ok(proxy) => Some(Arc::new(proxy)),
-                Err(reason) => {
-                    self.warn(format!("{name} is not used: {reason}"));
-                    None
-                }
-            }
+            let (text, variable) = value(name).or_else(|| value("ALL_PROXY"))?;
+            let proxy = Proxy::parse(&Secret::new(text));
+            Some(proxy.map(Arc::new).map_err(|reason| UnusableProxy { variable, reason }))
         });
 
         ProxyVariables {
@@ -221,28 +217,34 @@ mod tests {
     fn variables_choose_the_proxy_of_a_server() {
         let both = [("HTTPS_PROXY", "http://tls:1"), ("HTTP_PROXY", "plain:2")];
         let except = ("no_proxy", "Example.com, .inner:9000,10.0.0.0/8");
-        for (more, server, proxy, warnings) in [
-            (None, "https://s3.amazonaws.com", Some("tls"), 0),
-            (None, "http://minio", Some("plain"), 0),
-            (None, "http://127.0.0.1:9000", None, 0),
-            (None, "http://169.254.169.254", None, 0),
-            (Some(("https_proxy", "lower:3")), "https://a", Some("lower"), 0),
-            (Some(("https_proxy", "")), "https://a", None, 0),
-            (Some(("https_proxy", "socks5://user:HUSH@a:1")), "https://a", None, 1),
-            (Some(("NO_PROXY", "*")), "https://a", None, 0),
-            (Some(except), "https://a.example.com", None, 0),
-            (Some(except), "https://anexample.com", Some("tls"), 0),
-            (Some(except), "http://a.inner:9000", None, 0),
-            (Some(except), "http://a.inner", Some("plain"), 0),
-            (Some(except), "http://10.1.2.3", None, 0),
-            (Some(except), "http://11.1.2.3", Some("plain"), 0),
+        let socks = ("https_proxy", "socks5://a:1");
+        for (more, server, wanted) in [
+            (None, "https://s3.amazonaws.com", "tls"),
+            (None, "http://minio", "plain"),
+            (None, "http://127.0.0.1:9000", "direct"),
+            (None, "http://169.254.169.254", "direct"),
+            (Some(("https_proxy", "lower:3")), "https://a", "lower"),
+            (Some(("https_proxy", "")), "https://a", "direct"),
+            (Some(socks), "https://a", "refused"),
+            (Some(socks), "http://a", "plain"),
+            (Some(socks), "https://localhost", "direct"),
+            (Some(("ALL_PROXY", "socks5://a:1")), "https://a", "tls"),
+            (Some(("NO_PROXY", "*")), "https://a", "direct"),
+            (Some(except), "https://a.example.com", "direct"),
+            (Some(except), "https://anexample.com", "tls"),
+            (Some(except), "http://a.inner:9000", "direct"),
+            (Some(except), "http://a.inner", "plain"),
+            (Some(except), "http://10.1.2.3", "direct"),
+            (Some(except), "http://11.1.2.3", "plain"),
         ] {
             let env: Vec<_> = both.into_iter().chain(more).collect();
-            let mut settings = Settings::new(&env);
-            let found = settings.proxy_variables().apply(Authority::parse(server).unwrap());
-            assert_eq!(found.proxy.as_ref().map(|proxy| proxy.host.as_str()), proxy, "{more:?} {server}");
-            assert_eq!(settings.warnings.len(), warnings);
-            assert!(!settings.warnings.concat().contains("HUSH"));
+            let applied = Settings::new(&env).proxy_variables().apply(Authority::parse(server).unwrap());
+            let found = match &applied {
+                Ok(Authority { proxy: Some(proxy), .. }) => proxy.host.as_str(),
+                Ok(_) => "direct",
+                Err(_) => "refused",
+            };
+            assert_eq!(found, wanted, "{more:?} {server}");
         }
     }
 }

@@ -7,9 +7,10 @@ use e2e::forward_proxy::{ForwardProxy, PASSWORD, USER};
 use e2e::origin::shards;
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use oss_server::{Authorization, Config};
+use oss_server::{Authorization, Config, Dialect};
 
 use crate::MIB;
+use crate::download::small::{IN_BUCKET, SmallDownload, expect_failure};
 
 /// Source address of the agent's own connections. The proxy uses another one.
 const SOURCE: &str = "127.0.0.9";
@@ -82,5 +83,43 @@ fn untrusted_origin_certificate_is_refused_through_a_proxy() -> anyhow::Result<(
     ensure!(failed.str_field("error").contains("certificate"), "{}", failed.line());
     agent.interrupt()?;
     ensure!(site.origin().server().log().select(|_| true).is_empty(), "a request reached the server");
+    Ok(())
+}
+
+/// A model of each kind of store that has an endpoint.
+const URLS: [&str; 6] = [
+    IN_BUCKET,
+    "oss://test-bucket/",
+    "az://test-bucket@one/",
+    "hf://org/name",
+    "ms://org/name",
+    "oci://store.invalid/name:1",
+];
+
+#[test]
+fn no_request_goes_past_a_proxy_that_cannot_be_used() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::S3, Config::default())?;
+    let socks = format!("socks5h://{USER}:{PASSWORD}@127.0.0.1:1");
+
+    for url in URLS {
+        let download = site.of(url).option("--endpoint", "http://store.invalid").env("ALL_PROXY", &socks);
+        let log = expect_failure(&download, exit::USAGE, "ALL_PROXY")?;
+        ensure!(!log.contains(PASSWORD), "the password is in the log:\n{log}");
+    }
+
+    // No proxy applies to a server on this machine.
+    site.expect_loaded(&site.with_keys().env("ALL_PROXY", &socks)).map(drop)
+}
+
+#[test]
+fn a_login_in_an_endpoint_is_refused_and_not_shown() -> anyhow::Result<()> {
+    let site = SmallDownload::new(Dialect::S3, Config::default())?;
+    let endpoint = site.server.endpoint().replace("://", &format!("://{USER}:{PASSWORD}@"));
+
+    for url in URLS {
+        let download = site.of(url).env("OSSC_ENDPOINT", &endpoint).option("--log-level", "trace");
+        let log = expect_failure(&download, exit::USAGE, "a login in the address")?;
+        ensure!(!log.contains(PASSWORD), "the password is in the log:\n{log}");
+    }
     Ok(())
 }

@@ -78,7 +78,8 @@ impl<'a> TokenClient<'a> {
         let server = Authority::parse(server)
             .map_err(|reason| CredentialsError::permanent(format!("its address: {reason}")))?;
 
-        let server = if self.is_local { server } else { self.dialer.proxies.apply(server) };
+        let server = if self.is_local { Ok(server) } else { self.dialer.proxies.apply(server) };
+        let server = server.map_err(|unusable| CredentialsError::permanent(unusable.to_string()))?;
         let authority = &server;
         let path = target.split('?').next().unwrap_or_default();
         // The last argument is the number of the attempt, for the audit log.

@@ -300,7 +300,7 @@ async fn google_gets_the_token_of_the_machine() {
 async fn the_proxy_of_the_environment_gets_the_requests() {
     let proxy = MockServer::start(|_| page(&["m/a"], ""));
     let mut config = Config { endpoint: "http://store.invalid".to_owned(), ..s3(&proxy) };
-    (S3.configure)(&mut config, &mut Settings::new(&vec![("http_proxy", proxy.url.as_str())])).unwrap();
+    config.proxy_variables = Settings::new(&vec![("http_proxy", proxy.url.as_str())]).proxy_variables();
     assert_eq!(Client::new(config).unwrap().list().await.unwrap().len(), 1);
     assert!(proxy.request_lines()[0].starts_with("GET http://store.invalid/examplebucket/?"));
 }

@@ -124,8 +124,8 @@ pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<So
     if session.proxy.is_some() {
         // Use the configured proxy for the registry's token service too.
         session.dialer.proxies = ProxyVariables {
-            http: session.proxy.clone(),
-            https: session.proxy.clone(),
+            http: session.proxy.clone().map(Ok),
+            https: session.proxy.clone().map(Ok),
             no_proxy: String::new(),
         };
     }

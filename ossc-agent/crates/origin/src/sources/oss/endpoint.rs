@@ -45,8 +45,7 @@ pub(crate) fn resolve(
 ) -> Result<Endpoint> {
     check_bucket(bucket).map_err(|reason| Error::setting("bucket", bucket, reason))?;
 
-    let mut authority =
-        parse_endpoint(text, bucket).map_err(|reason| Error::setting("endpoint", text, reason))?;
+    let mut authority = parse_endpoint(text, bucket).map_err(|reason| Error::endpoint(text, reason))?;
     // `official` is set if the host is one of Alibaba Cloud's own endpoints. Such a host may already begin with the
     // bucket's name. Remove that name here, because each request adds the name again. With a CNAME, requests add
     // nothing, so the host stays as it is.
@@ -56,7 +55,7 @@ pub(crate) fn resolve(
     {
         if official.bucket.as_ref().is_some_and(|other| other != bucket) {
             let reason = "it is the domain name of a different bucket from the one in OSS_PATH";
-            return Err(Error::setting("endpoint", text, reason));
+            return Err(Error::endpoint(text, reason));
         }
         authority.host.clone_from(&official.endpoint);
     }

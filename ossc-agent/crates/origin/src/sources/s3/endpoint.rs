@@ -43,19 +43,14 @@ pub(crate) fn resolve(
     let aws_endpoint = aws_host("s3", region);
     let trimmed = text.trim();
     let (server, path) = uri::split_address(if trimmed.is_empty() { &aws_endpoint } else { trimmed });
-    let mut authority =
-        Authority::parse(server).map_err(|reason| Error::setting("endpoint", text, reason))?;
+    let mut authority = Authority::parse(server).map_err(|reason| Error::endpoint(text, reason))?;
 
     // Users sometimes paste the address of the bucket as the endpoint, so remove a final `/BUCKET` from the path. The
     // rest, `base`, precedes the path of every request.
     let path = path.trim_end_matches('/');
     let base = path.strip_suffix(bucket).and_then(|rest| rest.strip_suffix('/')).unwrap_or(path);
     if !base.bytes().all(|byte| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#')) {
-        return Err(Error::setting(
-            "endpoint",
-            server,
-            "its path must be percent-encoded, and have no query",
-        ));
+        return Err(Error::endpoint(server, "its path must be percent-encoded, and have no query"));
     }
 
     // Likewise, remove a leading `BUCKET.` from the host, because each request adds the bucket again. Do so only for a
