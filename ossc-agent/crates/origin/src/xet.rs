@@ -18,7 +18,8 @@
 //! fails, all requests use plain HTTP for a while.
 //!
 //! If the hub refuses to serve a file over plain HTTP, Xet is *required* for that file. Each request must then receive
-//! and discard the bytes between the start of the term and the start of its range.
+//! and discard the bytes between the start of the term and the start of its range. The hub refuses a file for its size,
+//! so Xet is never required for a file that is no larger than one that plain HTTP has served.
 //!
 //! Protocol: huggingface.co/docs/xet/download-protocol.
 
@@ -92,6 +93,8 @@ struct State {
     failed_at: Option<Instant>,
     /// Keys of the files that must be read from Xet, because the hub refuses to serve them over plain HTTP.
     required: HashSet<String>,
+    /// The size of the largest file of which plain HTTP has served a range.
+    largest_served: u64,
 }
 
 /// The terms of one range of a file, as one query has returned them.
@@ -230,12 +233,24 @@ impl Xet {
     /// Whether the file must be read from Xet, because the hub refuses to serve it over plain HTTP.
     #[must_use]
     pub fn is_required(&self, object: &Object) -> bool {
-        lock(&self.state).required.contains(&object.key)
+        let state = lock(&self.state);
+        object.size > state.largest_served && state.required.contains(&object.key)
     }
 
-    /// Records that the file must be read from Xet (see [`Self::is_required`]).
-    pub(crate) fn require(&self, object: &Object) {
-        lock(&self.state).required.insert(object.key.clone());
+    /// Records that the hub has refused the file over plain HTTP. Returns whether the file must now be read from Xet.
+    pub(crate) fn on_plain_refused(&self, object: &Object) -> bool {
+        let mut state = lock(&self.state);
+        let may_be_too_large = object.size > state.largest_served;
+        if may_be_too_large {
+            state.required.insert(object.key.clone());
+        }
+        may_be_too_large
+    }
+
+    /// Records that the hub has served a range of the file over plain HTTP.
+    pub(crate) fn on_plain_served(&self, object: &Object) {
+        let mut state = lock(&self.state);
+        state.largest_served = state.largest_served.max(object.size);
     }
 
     /// The end of the known term that contains `offset`.

@@ -87,17 +87,24 @@ impl Connection {
 
         let is_for_terms = false;
         self.select_socket(is_for_terms);
-        // Status 400 means that the hub refuses to serve the file over plain HTTP. If the file is in Xet, read it from
-        // there.
-        match self.request_plain(source, target, object, range).await {
-            Err(Error::Service(refusal))
-                if refusal.status == 400
-                    && let Some(xet) = source.xet(object) =>
-            {
-                xet.require(object);
-                self.request_required(session, &xet, object, range).await
+        let result = self.request_plain(source, target, object, range).await;
+
+        // The hub may have said only now that the file is in Xet.
+        let Some(xet) = source.xet(object) else { return result };
+        match result {
+            Ok(received) => {
+                xet.on_plain_served(object);
+                Ok(received)
             }
-            result => result,
+            // With status 400, the hub refuses a file that is too large for plain HTTP.
+            Err(Error::Service(mut refusal)) if refusal.status == 400 => {
+                if xet.on_plain_refused(object) {
+                    return self.request_required(session, &xet, object, range).await;
+                }
+                refusal.is_outage = true;
+                Err(Error::Service(refusal))
+            }
+            Err(error) => Err(error),
         }
     }
 

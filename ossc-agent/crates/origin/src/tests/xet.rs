@@ -12,6 +12,7 @@ use ossc_base::ByteRange;
 
 const SIZE: u64 = 7 << 20;
 const QUERY: &str = "/xet/*";
+const PLAIN: &str = "/storage/*SIGNATURE";
 const XORB: &str = "*xorb=*";
 
 /// A connection that has read one plain byte of a file with two terms.
@@ -25,6 +26,19 @@ struct Reader {
 impl Reader {
     /// `random` bytes of each 16 KiB do not compress.
     async fn new(hub: HubConfig, random: usize) -> Self {
+        let mut reader = Self::before_any_read(hub, random).await;
+        reader.read(0, 1).await.unwrap();
+        reader
+    }
+
+    /// A connection to a hub that has never served the file over plain HTTP.
+    async fn of_refused_file() -> Self {
+        let reader = Self::before_any_read(HubConfig::default(), 4096).await;
+        reader.server.faults().add(Rule::new(status(400)).target(PLAIN));
+        reader
+    }
+
+    async fn before_any_read(hub: HubConfig, random: usize) -> Self {
         let (server, config) = start(Store::HuggingFace, HubConfig { xet: true, ..hub });
         let mut contents = vec![0; SIZE.try_into().unwrap()];
         (0..)
@@ -33,9 +47,7 @@ impl Reader {
         server.put(LARGE, oss_server::Object::bytes(contents.clone()));
         let client = Client::new(Config { uses_xet: true, ..config }).unwrap();
         let object = client.list().await.unwrap().remove(0);
-        let mut reader = Self { server, connection: client.connection(None), object, contents };
-        reader.read(0, 1).await.unwrap();
-        reader
+        Self { server, connection: client.connection(None), object, contents }
     }
 
     async fn prepare(&self, offset: u64) {
@@ -58,10 +70,6 @@ impl Reader {
 
     fn terms(&self) -> usize {
         self.server.log().count(|entry: &Entry| entry.query.contains("xorb=") && entry.status == 206)
-    }
-
-    fn refuse_plain_http(&self) {
-        self.server.faults().add(Rule::new(status(400)).target("/storage/*SIGNATURE"));
     }
 }
 
@@ -110,8 +118,7 @@ async fn after_any_failure_ranges_come_over_plain_http() {
 
 #[tokio::test]
 async fn any_range_of_a_refused_file_is_read_and_its_addresses_are_renewed() {
-    let mut reader = Reader::new(HubConfig::default(), 4096).await;
-    reader.refuse_plain_http();
+    let mut reader = Reader::of_refused_file().await;
     assert!(reader.server.log().wait_idle(Duration::from_secs(60)));
     reader.server.log().clear();
     for (start, end) in [(SIZE - 1, SIZE), (65_002, 65_004), (6_400_000, 6_600_000), (0, 1)] {
@@ -128,9 +135,19 @@ async fn any_range_of_a_refused_file_is_read_and_its_addresses_are_renewed() {
 }
 
 #[tokio::test]
-async fn terms_may_come_through_a_proxy_that_answers_in_chunks() {
+async fn a_refusal_of_a_file_that_plain_http_has_served_is_an_outage() {
     let mut reader = Reader::new(HubConfig::default(), 4096).await;
-    reader.refuse_plain_http();
+    // After the first refusal, the request is repeated with a new address.
+    reader.server.faults().add(Rule::new(status(400)).target(PLAIN).times(2));
+    assert!(reader.read(100, 200).await.unwrap_err().is_outage());
+
+    reader.read(100, 200).await.unwrap();
+    assert_eq!(reader.terms(), 0);
+}
+
+#[tokio::test]
+async fn terms_may_come_through_a_proxy_that_answers_in_chunks() {
+    let mut reader = Reader::of_refused_file().await;
     reader.server.faults().add(Rule::new(Fault::Chunked).target(XORB));
     for (start, end) in [(0, SIZE), (65_002, 65_004), (6_400_000, SIZE)] {
         reader.read(start, end).await.unwrap();
@@ -140,8 +157,7 @@ async fn terms_may_come_through_a_proxy_that_answers_in_chunks() {
 #[tokio::test]
 async fn a_refused_file_sends_no_request_before_the_limit_of_xet_has_ended() {
     for target in ["*read-token*", QUERY, XORB] {
-        let mut reader = Reader::new(HubConfig::default(), 4096).await;
-        reader.refuse_plain_http();
+        let mut reader = Reader::of_refused_file().await;
         let limit = Fault::Header { name: "RateLimit".to_owned(), value: "\"api\";r=0;t=600".to_owned() };
         reader.server.faults().add(Rule::new(status(429)).target(target));
         reader.server.faults().add(Rule::new(limit).target(target));
