@@ -13,7 +13,6 @@ use sha2::{Digest as _, Sha256};
 
 use crate::content::Content;
 use crate::dialect::Dialect;
-use crate::hex;
 use crate::response::Response;
 
 /// Algorithm of a checksum.
@@ -85,7 +84,7 @@ impl UploadChecksum {
 
     /// The ETag without the number of parts, if it is this checksum.
     pub(crate) fn etag(&self) -> Option<String> {
-        (self.algorithm == Algorithm::Md5).then(|| hex::lower(&self.sum))
+        (self.algorithm == Algorithm::Md5).then(|| hex::encode(&self.sum))
     }
 
     /// The MD5 of all bytes, if this is one.

@@ -13,7 +13,6 @@ use std::sync::{Arc, OnceLock};
 use crc_fast::{CrcAlgorithm, Digest, checksum, checksum_combine};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
-use crate::hex;
 use crate::synthetic::{self, TILE};
 
 /// Number of bytes that are read at once to compute a checksum.
@@ -69,7 +68,7 @@ impl Content {
     /// Cryptographic hash of the whole object, in hexadecimal digits.
     pub(crate) fn hash(&self, mut hash: impl sha2::Digest) -> io::Result<String> {
         read_steps(&self.open()?, self.size(), |bytes| hash.update(bytes))?;
-        Ok(hex::lower(&hash.finalize()))
+        Ok(hex::encode(hash.finalize()))
     }
 
     /// CRC of the whole object. For a tiled object only one tile is read, and otherwise the whole object.

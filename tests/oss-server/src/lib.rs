@@ -35,7 +35,6 @@ mod distance;
 mod error;
 mod faults;
 mod get;
-mod hex;
 mod hub;
 mod list;
 mod log;

@@ -18,7 +18,6 @@ use crate::checksum::{Algorithm, UploadChecksum};
 use crate::content::Content;
 use crate::dialect::Dialect;
 use crate::error::OssError;
-use crate::hex;
 use crate::synthetic;
 
 /// Computed objects above this size have no checksum by default, because the first request would wait for seconds.
@@ -337,7 +336,7 @@ impl Objects {
 
 /// Hash of these texts, in the format of git's ids.
 pub(crate) fn git_id(parts: &[&str]) -> String {
-    hex::lower(&Sha1::digest(parts.join("\0")))
+    hex::encode(Sha1::digest(parts.join("\0")))
 }
 
 /// Hash of these parts, in the format of an ETag.
@@ -346,7 +345,7 @@ fn digest(parts: &[&[u8]]) -> String {
     for part in parts {
         sha.update(part);
     }
-    hex::upper(&sha.finalize()[..ETAG_BYTES])
+    hex::encode_upper(&sha.finalize()[..ETAG_BYTES])
 }
 
 /// Creates an object with computed content for a key, with the default seed of the key.

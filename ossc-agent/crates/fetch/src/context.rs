@@ -45,8 +45,6 @@ use ossc_sys::process;
 ///
 /// The fanotify listener that blocks readers also needs descriptors. It leaves this eighth to the connections.
 pub const DESCRIPTOR_RATIO: u64 = 8;
-/// Log target for failed blocks and files. Earlier releases use this name, so it must not change.
-pub(super) const FAILURE_TARGET: &str = "ossc_fetch::worker::failure";
 /// Maximum number of blocks from peers that are buffered until they are verified. A block has up to 16 MiB.
 const BLOCK_BUFFERS: usize = 2;
 /// Longest wait for this node's bandwidth limit after which the measured speeds of the peers are still valid.
@@ -329,7 +327,6 @@ impl FetchContext {
 
     pub(super) fn log_failed_file(failure: &FetchError) {
         tracing::error!(
-            target: FAILURE_TARGET,
             event = "file_failed",
             errno = %FetchError::ERRNO,
             cause = failure.error_chain(),

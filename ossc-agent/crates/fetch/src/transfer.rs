@@ -28,7 +28,7 @@ use tokio::time::timeout;
 
 use super::buffers::{Chunks, MIN_CHUNK_SIZE};
 use super::connection::{Body, Connection};
-use super::context::{FAILURE_TARGET, FetchContext};
+use super::context::FetchContext;
 use super::error::{Cause, FetchError, RequestError};
 use super::nic_balancer::RxSnapshot;
 use super::parts::Part;
@@ -818,7 +818,6 @@ impl<'a> Transfer<'a> {
             shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause);
         if is_first_failure {
             tracing::error!(
-                target: FAILURE_TARGET,
                 event = "block_failed",
                 %errno,
                 cause,
@@ -826,7 +825,6 @@ impl<'a> Transfer<'a> {
             );
         } else {
             tracing::debug!(
-                target: FAILURE_TARGET,
                 event = "block_failed",
                 %errno,
                 cause,

@@ -23,8 +23,6 @@ use super::error::{Cause, FetchError};
 use ossc_flow::ConnectionController;
 use ossc_origin::DialStats;
 
-/// Log target of [`readers`]. Earlier releases use this name, so it must not change.
-const READERS_TARGET: &str = "ossc_fetch::reader_timeout";
 /// How often to poll the readers, and the free space of a full disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long requests must keep failing before a warning is logged. Most faults are over sooner.
@@ -74,7 +72,6 @@ pub(super) async fn readers(shared: Arc<FetchContext>, reader_timeout: Duration)
                 source: shared.last_failure.with(|last| last.clone()),
             });
             tracing::error!(
-                target: READERS_TARGET,
                 event = "block_failed",
                 errno = %FetchError::ERRNO,
                 cause = failure.error_chain(),
@@ -93,7 +90,6 @@ fn report_failing_or_recovered(shared: &FetchContext, is_failing: bool, reader_t
     let readers = shared.queue.waiting_readers();
     if is_failing {
         tracing::warn!(
-            target: READERS_TARGET,
             event = "requests_failing",
             cause = shared.last_failure.with(|last| last.cause.clone()),
             readers,
@@ -102,7 +98,7 @@ fn report_failing_or_recovered(shared: &FetchContext, is_failing: bool, reader_t
             REPORT_AFTER.as_secs()
         );
     } else {
-        tracing::info!(target: READERS_TARGET, event = "requests_recovered", readers, "requests succeed again");
+        tracing::info!(event = "requests_recovered", readers, "requests succeed again");
     }
 }
 

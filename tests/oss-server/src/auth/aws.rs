@@ -9,7 +9,6 @@ use super::v4::{Algorithm, RESERVED_IN_PATH, authorization_fields, canonical_que
 use super::{SignatureVerifier, malformed};
 use crate::clock;
 use crate::error::OssError;
-use crate::hex;
 use crate::request::{Request, decode_path};
 
 /// Names of the algorithm and the first part of its key.
@@ -34,7 +33,7 @@ pub(super) fn header(verifier: &SignatureVerifier<'_>, request: &Request) -> Res
     }
     let payload = request.header("x-amz-content-sha256");
     let payload = payload.ok_or_else(|| malformed("x-amz-content-sha256 is missing"))?;
-    if payload != "UNSIGNED-PAYLOAD" && payload != hex::lower(&Sha256::digest(&request.body)) {
+    if payload != "UNSIGNED-PAYLOAD" && payload != hex::encode(Sha256::digest(&request.body)) {
         return Err(OssError::with_status(400, "XAmzContentSHA256Mismatch"));
     }
     let secret = verifier.secret(access_key, request.header("x-amz-security-token"))?;

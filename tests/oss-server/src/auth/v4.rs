@@ -12,7 +12,6 @@ use super::{SignatureVerifier, malformed};
 use crate::address::Address;
 use crate::clock;
 use crate::error::OssError;
-use crate::hex;
 use crate::request::Request;
 
 /// First word of the `Authorization` header, and value of `x-oss-signature-version`.
@@ -49,11 +48,11 @@ impl Algorithm {
         canonical: String,
         signature: &str,
     ) -> Result<(), OssError> {
-        let hash = hex::lower(&Sha256::digest(&canonical));
+        let hash = hex::encode(Sha256::digest(&canonical));
         let to_sign = format!("{}\n{time}\n{scope}\n{hash}", self.name);
         let first = [self.key_prefix, secret.expose()].concat();
         let key = scope.split('/').fold(first, |key, part| hmac(&key, part.as_bytes()));
-        if hex::lower(&hmac(&key, to_sign.as_bytes())) == signature {
+        if hex::encode(hmac(&key, to_sign.as_bytes())) == signature {
             return Ok(());
         }
         Err(OssError::of("SignatureDoesNotMatch")
@@ -244,7 +243,7 @@ fn encode(text: &str) -> String {
 }
 
 fn spaced_hex(bytes: &[u8]) -> String {
-    let digits: Vec<String> = bytes.iter().map(|&byte| hex::upper(&[byte])).collect();
+    let digits: Vec<String> = bytes.iter().map(|&byte| hex::encode_upper([byte])).collect();
     digits.join(" ")
 }
 

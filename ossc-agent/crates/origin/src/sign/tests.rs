@@ -10,7 +10,6 @@ use std::time::SystemTime;
 
 use super::*;
 use crate::Credentials;
-use ossc_base::text::hex;
 use ossc_http::secret::Secret;
 
 const KEY_ID: &str = "AKIDTESTEXAMPLE0001";
@@ -213,7 +212,7 @@ fn v4_signature(canonical: &str) -> String {
 }
 
 fn sha256_hex(text: &str) -> String {
-    hex(&Sha256::digest(text.as_bytes()))
+    hex::encode(Sha256::digest(text.as_bytes()))
 }
 
 #[test]

@@ -21,7 +21,6 @@ use zeroize::Zeroizing;
 use super::{Header, Request, header_lines, mac};
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
-use ossc_base::text::hex;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
@@ -188,7 +187,7 @@ pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &Request<'_>) -> Z
 }
 
 pub(super) fn string_to_sign(scope: &Scope<'_>, canonical: &str) -> String {
-    let hash = hex(&Sha256::digest(canonical.as_bytes()));
+    let hash = hex::encode(Sha256::digest(canonical.as_bytes()));
     format!("{}\n{}\n{}\n{hash}", scope.scheme.algorithm, scope.time, scope.name())
 }
 
@@ -201,5 +200,5 @@ pub(super) fn signature(scope: &Scope<'_>, secret: &Secret, string_to_sign: &str
     for part in [scope.date.as_str(), &scope.region, service, scope_end] {
         key = mac::<Hmac<Sha256>>(&key, part.as_bytes())?;
     }
-    Ok(hex(&mac::<Hmac<Sha256>>(&key, string_to_sign.as_bytes())?))
+    Ok(hex::encode(mac::<Hmac<Sha256>>(&key, string_to_sign.as_bytes())?))
 }

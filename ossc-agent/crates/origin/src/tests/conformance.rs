@@ -65,8 +65,8 @@ fn start_any(kind: &'static Kind) -> (Box<dyn Any>, Config) {
         fs::create_dir_all(cache.path().join(folder)).unwrap();
     }
     for name in NAMES {
-        let hash: Vec<_> = Sha256::digest(contents(name)).iter().map(|byte| format!("{byte:02x}")).collect();
-        let blob = cache.path().join("blobs").join(hash.concat());
+        let hash = hex::encode(Sha256::digest(contents(name)));
+        let blob = cache.path().join("blobs").join(hash);
         fs::write(&blob, contents(name)).unwrap();
         std::os::unix::fs::symlink(blob, cache.path().join("m").join(name)).unwrap();
     }

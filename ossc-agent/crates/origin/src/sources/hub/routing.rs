@@ -19,7 +19,6 @@ use crate::error::{Error, Result};
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 
-use ossc_base::text::hex;
 use ossc_base::{Algorithm, ETag, Object};
 use ossc_http::exchange::Response;
 
@@ -125,7 +124,12 @@ impl Repository {
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
             let has_same_size_and_time = false;
-            return Err(Error::changed(url, &object.etag, &ETag::new(&hex(&found)), has_same_size_and_time));
+            return Err(Error::changed(
+                url,
+                &object.etag,
+                &ETag::new(&hex::encode(found)),
+                has_same_size_and_time,
+            ));
         }
 
         if let Some(etag) = response.header("etag").and_then(parse_etag) {

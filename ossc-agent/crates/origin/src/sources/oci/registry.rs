@@ -166,7 +166,7 @@ impl Registry {
         };
 
         let manifest = Manifest::parse(&bytes).map_err(|reason| self.repository.bad_listing(&reason))?;
-        let digest = format!("sha256:{}", ossc_base::text::hex(&Sha256::digest(&bytes)));
+        let digest = format!("sha256:{}", hex::encode(Sha256::digest(&bytes)));
         lock(&self.manifests).insert(reference.to_owned(), bytes);
         Ok((manifest, digest))
     }

@@ -16,7 +16,6 @@ use crate::credentials::token_client::{FORM, TokenClient};
 use crate::error::CredentialsError;
 use crate::sign::{self, v4};
 use crate::sources::oss::domain::region_id;
-use ossc_base::text::hex;
 use ossc_http::authority::Authority;
 use ossc_http::uri;
 
@@ -75,7 +74,7 @@ impl AssumedRole {
                 query: &[],
                 headers: &[FORM],
             };
-            let body_hash = hex(&Sha256::digest(&body));
+            let body_hash = hex::encode(Sha256::digest(&body));
             let signed = v4::sign(&v4::sts(&body_hash), &request, region, keys, now);
             Ok((self.sts_url.clone(), signed.map_err(|error| error.to_string())?))
         };

@@ -16,7 +16,6 @@ use crate::credentials::Credentials;
 use crate::credentials::file::read_text;
 use crate::credentials::token_client::TokenClient;
 use crate::error::CredentialsError;
-use ossc_base::text::hex;
 use ossc_http::secret::Secret;
 use ossc_http::uri;
 
@@ -60,7 +59,8 @@ impl SsoRole {
     ///
     /// Returns `None` if the token is missing, unreadable or expired.
     pub(super) async fn cached_token(&self, home: &Path, now: SystemTime) -> Option<Secret> {
-        let path = home.join(".aws/sso/cache").join(format!("{}.json", hex(&Sha1::digest(&self.login))));
+        let path =
+            home.join(".aws/sso/cache").join(format!("{}.json", hex::encode(Sha1::digest(&self.login))));
         let json = read_text(&path, ossc_sys::user_path::open).await.ok()?;
         let cached: CachedToken = serde_json::from_str(&json).ok()?;
 
