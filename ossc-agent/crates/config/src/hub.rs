@@ -270,6 +270,22 @@ mod tests {
     }
 
     #[test]
+    fn a_token_in_the_command_is_not_implicit() {
+        let env = Environment::from([
+            ("HOME", "/home/u"),
+            ("HF_TOKEN", "t"),
+            ("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1"),
+        ]);
+        for (command, source) in [("hf download a/b", "anonymous"), ("hf download a/b --token u", "HF_TOKEN")]
+        {
+            let flags =
+                Flags { command: command.split(' ').map(OsString::from).collect(), ..Flags::default() };
+            let config = resolve(&flags, &env).unwrap();
+            assert_eq!(config.load.sources[0].credentials.name(), source, "{command}");
+        }
+    }
+
+    #[test]
     fn a_profile_applies_unless_the_program_uses_another_token() {
         let env = Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t"), ("HF_PROFILE", "p")]);
         for (command, source) in [

@@ -83,10 +83,9 @@ impl<'a> Start<'a> {
                 && parse_bool(value).is_none()
             {
                 self.env = self.env.clone().with(variable, value);
-                // `HF_PROFILE` selects a stored token, and would override `HF_TOKEN`. But a token in the command must
-                // win.
+                // A token in the command is explicit, so it wins over the variables that would hide `HF_TOKEN`.
                 if variable == "HF_TOKEN" {
-                    self.env = self.env.without("HF_PROFILE");
+                    self.env = self.env.without("HF_PROFILE").without("HF_HUB_DISABLE_IMPLICIT_TOKEN");
                 }
             }
         }
