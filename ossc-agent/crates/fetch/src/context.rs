@@ -21,7 +21,7 @@ use super::buffers::Buffers;
 use super::checksums::Checksums;
 use super::config::Config;
 use super::connections::Connections;
-use super::error::{Cause, FetchError, LastFailure, RequestError, RetryAction, StartError};
+use super::error::{Cause, FetchError, LastFailure, RequestError, StartError};
 use super::hashers::Hashers;
 use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
@@ -307,12 +307,8 @@ impl FetchContext {
     }
 
     /// Reports a file as refused if `error`, which ended the last try of a request for it, is no outage.
-    ///
-    /// Invalid responses count as a refusal too. A load that exits when it is complete must not keep waiting for a
-    /// server whose responses are all invalid.
     pub(super) fn report_last_try(&self, file: FileId, error: &RequestError) {
-        let is_invalid = matches!(error, RequestError::Origin(ossc_origin::Error::Protocol { .. }));
-        if is_invalid || error.action() == RetryAction::GiveUp {
+        if error.is_hopeless() {
             self.send_event(Event::Refused(file, error_chain(error)));
         }
     }

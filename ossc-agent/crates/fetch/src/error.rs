@@ -36,7 +36,10 @@ pub(super) enum RequestError {
     /// The body ends before its range, although the response promised the whole range.
     #[error("the response body ended at byte {at} of the object, {missing} bytes too early")]
     ShortBody { at: u64, missing: u64 },
-    #[error("the file has lost bytes, because another program truncated it")]
+    #[error(
+        "cannot read back the received bytes: another program has truncated the file, or the file does not fit \
+         into the address space (ulimit -v)"
+    )]
     LostBytes,
     /// The request has received nothing for too long.
     ///
@@ -85,6 +88,15 @@ impl RequestError {
             Self::Scripted(action) => *action,
             _ => RetryAction::TryAgain,
         }
+    }
+
+    /// Whether waiting cannot help if the last try of a request ends with this error.
+    ///
+    /// A load that exits when it is complete waits for the end of an outage. It must not wait for a server whose
+    /// responses are all invalid, or keep fetching bytes that it loses each time.
+    pub(super) fn is_hopeless(&self) -> bool {
+        let is_futile = matches!(self, Self::Origin(OriginError::Protocol { .. }) | Self::LostBytes);
+        is_futile || self.action() == RetryAction::GiveUp
     }
 }
 
@@ -217,6 +229,14 @@ impl Default for LastFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_outage_is_waited_for_after_the_last_try() {
+        let invalid = OriginError::Protocol { target: String::new(), reason: String::new() };
+        assert!(RequestError::from(invalid).is_hopeless());
+        assert!(RequestError::LostBytes.is_hopeless());
+        assert!(!RequestError::Stalled { silent: false }.is_hopeless());
+    }
 
     #[test]
     fn errors_map_to_retry_actions() {
