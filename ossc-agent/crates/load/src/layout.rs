@@ -103,7 +103,7 @@ pub(crate) async fn lay_out(
         // Excluded files normally stay on the disk as they are. The exception is a shard (one file of split weights)
         // whose sibling shards this load replaces. Taking the old shard off the list gets it removed, so that two
         // versions are not mixed.
-        let comparison = update::compare(spec, destination.model_dir(), &listing, update::Loader::Download);
+        let comparison = update::compare(spec, destination.model_dir(), &listing, update::Loader::InPlace);
         listing.excluded.retain(|object| !comparison.stale_shards.contains(&object.name));
     }
 

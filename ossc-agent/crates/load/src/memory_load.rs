@@ -185,7 +185,7 @@ impl Plan<'_> {
 
     /// Compares the source's files with those in the model directory.
     fn comparison(&self) -> Comparison {
-        update::compare(self.spec(), self.destination.model_dir(), &self.listing, Loader::Download)
+        update::compare(self.spec(), self.destination.model_dir(), &self.listing, Loader::InPlace)
     }
 
     /// Whether the files go into a hub's local cache that cannot work with placeholders.

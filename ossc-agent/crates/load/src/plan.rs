@@ -456,9 +456,8 @@ impl<'a> Planner<'a> {
             Purpose::DryRun(_) | Purpose::Comparison | Purpose::Launch | Purpose::LocalFiles => {
                 return Ok(candidate);
             }
-            Purpose::Download(_) => Loader::Download,
             Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
-            Purpose::Agent(_) => Loader::Agent,
+            Purpose::Download(_) | Purpose::Agent(_) => Loader::InPlace,
             Purpose::Join | Purpose::Cache(_) => Loader::Beside,
         };
         // Normally the update replaces the model in the destination. In the user's cache, it replaces the directories

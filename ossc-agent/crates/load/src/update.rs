@@ -24,7 +24,7 @@ use crate::{recorded, shards};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of};
+use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of, unsharded_name};
 use ossc_origin::Client;
 use ossc_spec::{Hub, LoadSpec};
 use ossc_sys::file::FreeSpace;
@@ -41,16 +41,14 @@ const POINTER_BYTES: std::ops::Range<u64> = 125..145;
 /// container runtimes kill a process that has not stopped.
 const SECOND_LISTING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The kind of load. The kind determines which of the loaded files may be removed.
+/// What a load does with the loaded version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loader {
-    /// A download, which keeps the files of other URLs.
-    Download,
-    /// An agent, which removes all loaded files that its listing lacks, except for the files of other models.
-    Agent,
-    /// A load that leaves the compared files in place, because its version has a directory of its own.
+    /// It replaces that version.
+    InPlace,
+    /// It leaves that version alone, because its own gets another directory.
     Beside,
-    /// An agent that continues an unfinished load. The listing is compared only with the version from before that load.
+    /// It continues an unfinished load. The listing is compared only with the version from before that load.
     Takeover,
 }
 
@@ -236,7 +234,7 @@ pub(crate) async fn check(
     if !comparison.update.is_replacement() || listing.hub.is_some() {
         return Ok(());
     }
-    if let Loader::Download | Loader::Agent = loader {
+    if loader == Loader::InPlace {
         in_use::check_before_load(spec, &comparison)?;
     }
 
@@ -416,10 +414,12 @@ fn compare_with_directory(
         loaded.retain(|file| file.is_previous);
     }
 
+    let unsharded_names: HashSet<_> =
+        listing.objects.iter().map(|object| unsharded_name(&object.name)).collect();
     let mut intact = HashMap::new();
     let mut outdated = Vec::new();
     let mut from_other_urls = HashSet::new();
-    for LoadedFile { object, is_intact, is_in_scope, is_other_model, is_superseded, .. } in loaded {
+    for LoadedFile { object, is_intact, is_in_scope, is_adopted, is_superseded, .. } in loaded {
         if is_superseded || !is_in_scope {
             from_other_urls.insert(object.name.clone());
         }
@@ -429,9 +429,10 @@ fn compare_with_directory(
         // The file is excluded if the source still has it under the same key, but the user's patterns leave it out.
         let is_excluded =
             update.excluded.contains_key(&object.name) && successor.is_some_and(|new| new.key == object.key);
-        let is_from_other_url = is_other_model || (loader == Loader::Download && !is_in_scope);
+        // An adopted file is the user's. It makes way only for another form of the same weights.
+        let is_users = is_adopted && !unsharded_names.contains(&unsharded_name(&object.name));
         let is_replaced = update.fetched.contains(&object.name);
-        if is_excluded || (is_from_other_url && !is_replaced) {
+        if is_excluded || ((!is_in_scope || is_users) && !is_replaced) {
             update.kept.insert(object.name.clone());
         }
 
@@ -509,8 +510,8 @@ pub(super) async fn preview(
         return Preview { fetched, removed: None, refusal: None };
     }
 
-    let refusal = check(spec, destination, client, listing, Loader::Download).await.err();
-    let update = compare(spec, destination.model_dir(), listing, Loader::Download).update;
+    let refusal = check(spec, destination, client, listing, Loader::InPlace).await.err();
+    let update = compare(spec, destination.model_dir(), listing, Loader::InPlace).update;
     let can_remove_files = listing.hub.is_none() || replaces_commit(spec, listing);
     let removed =
         if can_remove_files { update.removed().map(|(name, _)| name.clone()).collect() } else { Vec::new() };

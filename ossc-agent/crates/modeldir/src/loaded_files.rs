@@ -28,8 +28,6 @@ pub struct LoadedFile {
     pub is_intact: bool,
     /// Whether the file belongs to the model that the load replaces, and so leaves it if the source no longer lists it.
     pub is_in_scope: bool,
-    /// The opposite of `is_in_scope`.
-    pub is_other_model: bool,
     /// Whether the file is the user's, because a load has found it in place. No load frees its space.
     pub is_adopted: bool,
     /// Whether the file is in scope (see `is_in_scope`), and was loaded from another URL.
@@ -75,7 +73,6 @@ pub fn loaded_files(model_dir: &Path, locations: &[Location], objects: &[Object]
             is_intact: !record.is_wrong
                 && stat.is_some_and(|stat| validate(record, &stat, &cache_epoch) == Validity::Complete),
             is_in_scope: same_model.contains(name),
-            is_other_model: !same_model.contains(name),
             is_adopted: record.is_adopted,
             is_superseded: same_model.contains(name)
                 && !locations.iter().any(|location| location.is_url_of(record)),
