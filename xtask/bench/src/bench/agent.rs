@@ -27,6 +27,9 @@ pub(super) struct Agent {
     started: Timestamp,
 }
 
+/// The variable with which the agent leaves its files in the page cache, as the programs beside it do.
+pub(super) const NO_FSYNC: (&str, &str) = ("OSSC_FSYNC", "false");
+
 /// Options of [`Agent::start`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Options<'a> {
@@ -74,6 +77,7 @@ impl Agent {
         let mut command = cmd::die_with_parent(program.unwrap_or(&release));
         command
             .args((!keeps_running).then_some("--exit-when-complete"))
+            .envs([NO_FSYNC])
             .args(["--log-format", "json", "--model-dir"])
             .arg(&model_dir)
             .arg("--state-dir")

@@ -211,11 +211,18 @@ impl Run<'_> {
         match tool {
             Tool::AgentDownload | Tool::AgentWithoutXet if self.server.dialect() == Dialect::HuggingFace => {
                 command = self.hub_client(self.agent, tool == Tool::AgentDownload);
-                command.args(["download", &format!("hf://{REPOSITORY}")]).arg(files);
+                command
+                    .envs([super::agent::NO_FSYNC])
+                    .args(["download", &format!("hf://{REPOSITORY}")])
+                    .arg(files);
             }
             Tool::AgentDownload => {
                 command = self.command(self.agent);
-                command.arg("download").arg(self.server.url(PREFIX)).arg(files);
+                command
+                    .envs([super::agent::NO_FSYNC])
+                    .arg("download")
+                    .arg(self.server.url(PREFIX))
+                    .arg(files);
                 command.args(ca_file.iter().flat_map(|file| [Path::new("--ca-file"), file]));
                 if self.server.dialect() == Dialect::Registry {
                     command.args(["--endpoint", endpoint]);

@@ -51,7 +51,7 @@ pub(super) fn report(
          Written by `cargo xtask bench --loads`. Each figure is the median of {rounds} interleaved rounds after a \
          warm-up, with the slowest and the fastest round in brackets.\n\n{conditions}\n\
          {gib} GiB are loaded from the local test server with {connections} connections, over plain HTTP unless a title says otherwise. \
-         The store has a CRC-64, which only the agent compares. s5cmd has its default number of connections. \
+         The store has a CRC-64, which only the agent compares. s5cmd has its default number of connections. No contender syncs, so the agent has `--no-fsync`. \
          The baseline program ([baseline.c](../../xtask/bench/baseline.c)) only receives and writes bytes, in pieces of \
          {DISK_BUFFER_KIB} KiB on the disk and {MEMORY_BUFFER_KIB} KiB in memory. In memory, it can also receive into mappings of the \
          files, which saves a copy, as the agent does. The files on the disk fit into the page cache. The files in memory are on a \

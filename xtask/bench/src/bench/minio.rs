@@ -129,7 +129,11 @@ impl Bench<'_> {
         let mut time = self.client(&usage::program()?);
         usage::report_to(&mut time, &report);
         match contender {
-            Contender::Agent => time.arg(&self.agent).args(["download", "--log-level=warn", url]),
+            Contender::Agent => time.envs([super::agent::NO_FSYNC]).arg(&self.agent).args([
+                "download",
+                "--log-level=warn",
+                url,
+            ]),
             Contender::S5cmd => {
                 time.arg(&self.s5cmd).args(self.s5cmd_options()).args(["cp", &format!("{url}*")])
             }
