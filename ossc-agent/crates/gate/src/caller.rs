@@ -63,13 +63,13 @@ impl ProcessCache {
 }
 
 /// The bytes that must be loaded before a thread's call continues: the whole file for mmap(2), otherwise `range`.
-pub(super) fn widen_for_mmap(tid: Option<u32>, range: ByteRange, file: &dyn GatedFile) -> ByteRange {
+pub(super) fn widen_for_mmap(tid: u32, range: ByteRange, file: &dyn GatedFile) -> ByteRange {
     let whole = ByteRange::new(0, file.layout().size());
     if range == whole || range.is_empty() {
         return range;
     }
 
-    match tid.and_then(waiting_call) {
+    match waiting_call(tid) {
         Some(call) if MMAP_SYSCALLS.contains(&call.number()) => whole,
         Some(_) => range,
         // If the thread or its call is unknown, the call could be mmap(2).

@@ -420,7 +420,7 @@ impl GateThread {
                 return self.held.answer(&event, Ok(()));
             };
             tracing::info!(event = "whole_file_required", %path, pid, %why, "open(2) waits for the whole file");
-        } else if self.shared.reports_threads && caller::open_may_pass(&event, pid, &*file) {
+        } else if caller::open_may_pass(&event, pid, &*file) {
             tracing::debug!(event = "open_passed", %path, pid, "open(2) does not wait, but each read does");
             return self.held.answer(&event, Ok(()));
         }
@@ -471,23 +471,20 @@ impl GateThread {
 
     /// Finds out which bytes a read or a mapping asks for, and which bytes it must wait for.
     fn read_ranges(&self, event: &PermissionEvent, file: &dyn GatedFile) -> ReadRanges {
-        if self.mode == Mode::Open && self.shared.reports_threads {
+        if self.mode == Mode::Open {
             // In this mode the event contains no range, so take the range from the thread's system call.
             let range = caller::range_of_read(event, file);
             return ReadRanges { requested: range, required: range };
         }
 
         let requested = required_range(self.mode, event.range, file.layout());
-        // A mapping must wait for the whole file. Only the thread's current system call tells a mapping from a read, so
-        // that check needs the thread id. A group that was inherited from an old release reports only process ids.
-        let tid = if self.shared.reports_threads { Some(event.pid) } else { None };
-        ReadRanges { requested, required: widen_for_mmap(tid, requested, file) }
+        ReadRanges { requested, required: widen_for_mmap(event.pid, requested, file) }
     }
 
     /// Whether the reader asked not to wait, so that a read of missing bytes must fail with EAGAIN. This is never the
     /// case in `Mode::Open`, because older kernels accept no errno in an answer.
     fn expects_eagain(&self, event: &PermissionEvent) -> bool {
-        self.mode != Mode::Open && self.shared.reports_threads && caller::is_nowait(event)
+        self.mode != Mode::Open && caller::is_nowait(event)
     }
 
     /// Keeps the reader blocked until `range` of the file is loaded.

@@ -363,12 +363,6 @@ impl HeldReaders {
 #[derive(Debug)]
 pub(super) struct GateContext {
     pub(super) group: Group,
-    /// Whether each event contains the id of the waiting thread, with which the gate can look up the thread's system
-    /// call.
-    ///
-    /// This is false for a fanotify group that was inherited from ossc 0.1.0, whose events contain only the process
-    /// id. The gate then cannot tell a read from an mmap(2), so every access must wait for the whole file.
-    pub(super) reports_threads: bool,
     /// The list of held readers, from which the next agent learns about them if this agent is killed.
     pub(super) record: PendingEvents,
     pub(super) mailbox: Mailbox,

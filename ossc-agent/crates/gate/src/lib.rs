@@ -89,16 +89,8 @@ impl Gate {
         observer: impl Fn(Access) + Send + 'static,
     ) -> Result<Self, Error> {
         let (mailbox, messages) = Mailbox::new().map_err(Error::Start)?;
-        // Whether the group's events identify a reader by its thread id, and not only by its process id.
-        let has_thread_ids = group.reports_threads().map_err(Error::Group)?;
         let metrics = GateMetrics::default();
-        let shared = Arc::new(GateContext {
-            group,
-            reports_threads: has_thread_ids,
-            record: held_list,
-            mailbox,
-            metrics,
-        });
+        let shared = Arc::new(GateContext { group, record: held_list, mailbox, metrics });
 
         // The observer exits when the gate's thread drops the sender.
         let (access_sender, access_receiver) = mpsc::channel();
@@ -165,8 +157,13 @@ impl Gate {
             return;
         }
 
+        // Remove every event that `gate_file` may have requested, in this agent or in an earlier one.
+        let mark = match self.mode.mark() {
+            Mark::Open => Mark::OpenAndAccess,
+            mark => mark,
+        };
         // `NotFound` is expected if an earlier agent removed the mark before it died.
-        let unmarked = self.shared.group.unmark(self.mode.mark(), file.fd());
+        let unmarked = self.shared.group.unmark(mark, file.fd());
         if let Err(error) = unmarked
             && error.kind() != io::ErrorKind::NotFound
         {

@@ -94,25 +94,6 @@ fn a_mapping_waits_for_the_whole_file_and_a_read_beside_it_does_not_slow() {
     assert!(grown.printed() == bytes_of(whole_file()));
 }
 
-/// The events of a group that was taken over from version 0.1.0 do not say which thread maps the file.
-#[cfg(debug_assertions)]
-#[test]
-fn in_a_group_of_version_0_1_0_each_access_waits_for_the_whole_file_slow() {
-    let fixture = GateFixture::with_group(DISK, EXACT, 1000, Group::reporting_processes().unwrap());
-    fixture.file.fill(page(0));
-    let grown = fixture.shell(&format!("exec python3 -c '{GROW}' \"$1\""));
-    let request = fixture.next_request();
-    assert_eq!(request.range, whole_file());
-    let reader = fixture.dd(page(0));
-    let unanswered = fixture.next_request();
-    assert_eq!(unanswered.range, whole_file());
-    fixture.serve(request);
-    assert!(grown.printed() == bytes_of(whole_file()));
-    assert_eq!(reader.printed(), bytes_of(page(0)));
-    let observed = [(); 2].map(|()| fixture.accesses.recv().unwrap().range);
-    assert_eq!(observed, [page(0); 2], "the order of the accesses is learned as it is");
-}
-
 #[test]
 fn whole_file_programs_get_right_bytes_slow() {
     for root in [DISK, TMPFS] {

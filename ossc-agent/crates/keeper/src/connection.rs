@@ -32,14 +32,12 @@ pub(super) struct Connection {
     child: Option<Child>,
     /// Whether the keeper answered that it runs outside of the container of this process.
     pub(super) is_outer: bool,
-    /// Whether the keeper should demand that the next agent proves its write access (see [`Message::Sync`]).
-    pub(super) proves_access: bool,
 }
 
 impl Connection {
     pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
         unix_socket::set_timeout(socket.as_fd(), RESPONSE_TIMEOUT)?;
-        Ok(Self { socket, child: None, is_outer: false, proves_access: true })
+        Ok(Self { socket, child: None, is_outer: false })
     }
 
     /// Starts a keeper as a child process.
@@ -71,7 +69,7 @@ impl Connection {
     /// readers on to another process, or after it has failed their calls.
     pub(super) fn hold(&mut self, files: &[BorrowedFd<'_>]) -> io::Result<()> {
         protocol::send_all(self.socket.as_fd(), Message::Hold, files)?;
-        self.send(Message::Sync { proves_access: self.proves_access }, &[])?;
+        self.send(Message::Sync, &[])?;
 
         match protocol::receive(self.socket.as_fd())? {
             Received::Message(Message::Ready { is_outer }, _) => {

@@ -66,10 +66,7 @@ pub(super) enum Message {
     /// This file is complete.
     Release(Inode),
     /// All files are sent, and the keeper should answer with `Ready`.
-    ///
-    /// If `proves_access` is set, the keeper requires the next agent to prove that it may write in the model directory.
-    /// Older versions of the agent cannot give that proof, and do not set the flag.
-    Sync { proves_access: bool },
+    Sync,
     /// The agent is about to exit and leaves its readers held. Another agent should start within this time.
     Leave(Duration),
     /// The agent has answered its readers and removed the incomplete files from the model directory, and is about to
@@ -102,7 +99,8 @@ impl Message {
             Self::Start(deadline) => (1, deadline.as_secs(), 0),
             Self::Hold => (2, 0, 0),
             Self::Release(inode) => (3, inode.dev, inode.ino),
-            Self::Sync { proves_access } => (4, proves_access.into(), 0),
+            // The 1 makes a keeper of 0.7.0 demand that the next agent may write in the model directory.
+            Self::Sync => (4, 1, 0),
             Self::Goodbye { last } => (5, last.into(), 0),
             Self::Adopt(deadline) => (6, deadline.as_secs(), 0),
             Self::Ready { is_outer } => (7, is_outer.into(), 0),
@@ -134,7 +132,7 @@ impl Message {
             1 => Self::Start(capped_duration(first)),
             2 => Self::Hold,
             3 => Self::Release(Inode { dev: first, ino: second }),
-            4 => Self::Sync { proves_access: first != 0 },
+            4 => Self::Sync,
             5 => Self::Goodbye { last: first != 0 },
             6 => Self::Adopt(capped_duration(first)),
             7 => Self::Ready { is_outer: first != 0 },
@@ -241,7 +239,7 @@ mod tests {
             Message::Start(second),
             Message::Hold,
             Message::Release(Inode { dev: 3, ino: u64::MAX }),
-            Message::Sync { proves_access: true },
+            Message::Sync,
             Message::Goodbye { last: false },
             Message::Goodbye { last: true },
             Message::Adopt(second),
@@ -267,7 +265,7 @@ mod tests {
             (Message::Start(Duration::from_secs(120)), [0x6f73_7363_6b65_6572, 1, 120, 0]),
             (Message::Hold, [0x6f73_7363_6b65_6572, 2, 0, 0]),
             (Message::Release(Inode { dev: 5, ino: 6 }), [0x6f73_7363_6b65_6572, 3, 5, 6]),
-            (Message::Sync { proves_access: false }, [0x6f73_7363_6b65_6572, 4, 0, 0]),
+            (Message::Sync, [0x6f73_7363_6b65_6572, 4, 1, 0]),
             (Message::Goodbye { last: false }, [0x6f73_7363_6b65_6572, 5, 0, 0]),
             (Message::Adopt(Duration::from_secs(7)), [0x6f73_7363_6b65_6572, 6, 7, 0]),
             (Message::Ready { is_outer: false }, [0x6f73_7363_6b65_6572, 7, 0, 0]),

@@ -168,8 +168,6 @@ pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>
         phase: Phase::Guarding(agent, AgentState::Connected),
         terminate,
         shutdown: None,
-        // Be strict until the agent's `Sync` message says otherwise.
-        demands_proof: true,
         has_resigned: false,
         next_hand_over: Instant::now(),
         next_service_search: Instant::now(),
@@ -257,9 +255,6 @@ struct KeeperProcess {
     terminate: Option<SignalFd>,
     /// Set if the container or the machine is shutting down, so that this process must exit soon.
     shutdown: Option<Shutdown>,
-    /// Whether the next agent must prove that it may write in the model directory. Agents of earlier versions cannot
-    /// give that proof.
-    demands_proof: bool,
     /// Whether the keeper has asked its last agent to start another keeper.
     has_resigned: bool,
     /// Earliest time of the next attempt to hand the readers over to another keeper service.
@@ -417,7 +412,7 @@ impl KeeperProcess {
                 }
             }
             Message::Release(inode) => self.files.release(inode),
-            Message::Sync { proves_access } => self.on_sync(proves_access),
+            Message::Sync => self.on_sync(),
             Message::Leave(deadline) => {
                 self.deadline = deadline;
                 self.handover_expected = true;
@@ -433,10 +428,8 @@ impl KeeperProcess {
     }
 
     /// Handles `Sync`, with which the agent says that it has sent all its files. Answers with `Ready`, unless this
-    /// keeper has resigned. `proves_access` says whether the next agent must prove its write access.
-    fn on_sync(&mut self, proves_access: bool) {
-        self.demands_proof = proves_access;
-
+    /// keeper has resigned.
+    fn on_sync(&mut self) {
         if let Phase::Guarding(agent, state) = &mut self.phase
             && *state != AgentState::Resigned
         {
@@ -692,12 +685,12 @@ impl KeeperProcess {
 
         // `Ok(None)` means that the user is authorized.
         match unauthorized_uid(socket) {
-            Ok(None) if self.demands_proof && !has_proof => {
+            Ok(None) if !has_proof => {
                 tracing::error!(
                     event = "keeper_connection_refused",
                     model_dir = %self.model_dir,
-                    "connection to the keeper refused: the process has the model directory read-only, or is an agent of \
-                     an earlier version in another container, which can start when the keeper's deadline has passed"
+                    "connection to the keeper refused: the process has the model directory read-only; hint: mount it \
+                     writable for the agent"
                 );
                 false
             }
@@ -883,7 +876,6 @@ impl KeeperProcess {
     /// wait for an agent.
     fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
         let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
-        next.proves_access = self.demands_proof;
         next.start(deadline, gate_fds, &self.files.descriptors())?;
 
         next.send(Message::Leave(deadline), &[])?;

@@ -38,11 +38,6 @@ use record::{EventRecords, RANGE_RECORD_LEN};
 
 /// `FAN_PRE_ACCESS` of include/uapi/linux/fanotify.h (Linux 6.14); not in libc yet.
 const FAN_PRE_ACCESS: u64 = 0x0010_0000;
-/// The events that an earlier release of the agent may have requested instead of `FAN_OPEN_PERM`.
-///
-/// A new agent can inherit the group of the agent that it replaces, with its marks. So `unmark` removes these events
-/// too.
-const LEGACY_MASK: u64 = libc::FAN_ACCESS_PERM | libc::FAN_OPEN_EXEC_PERM;
 /// Where `FAN_DENY_ERRNO` puts the errno in a response (include/uapi/linux/fanotify.h, `FAN_ERRNO_SHIFT`).
 const FAN_ERRNO_SHIFT: u32 = 24;
 /// The bits that an errno may use in a response (`FAN_ERRNO_MASK`).
@@ -86,8 +81,7 @@ pub struct PermissionEvent {
     /// A descriptor of the accessed file. Accesses through this descriptor raise no events. Dropping the event closes
     /// the descriptor.
     pub fd: OwnedFd,
-    /// The thread id of the reader, or its process id if [`Group::reports_threads`] is false. It is 0 if the reader is
-    /// outside the agent's pid namespace.
+    /// The thread id of the reader. It is 0 if the reader is outside the agent's pid namespace.
     pub pid: u32,
     /// The requested bytes; `None` if the kernel did not report them.
     pub range: Option<EventRange>,
@@ -116,18 +110,6 @@ impl Group {
             | libc::FAN_UNLIMITED_MARKS
             | libc::FAN_REPORT_TID;
         Self::with_flags(flags, libc::O_RDONLY)
-    }
-
-    /// Creates a group whose events report process ids, as ossc 0.1.0 did. Only tests use this function.
-    #[cfg(debug_assertions)]
-    pub fn reporting_processes() -> io::Result<Self> {
-        Self::with_flags(libc::FAN_CLASS_PRE_CONTENT, libc::O_RDONLY)
-    }
-
-    /// Whether the events report thread ids. A group that was taken over from version 0.1.0 reports process ids.
-    pub fn reports_threads(&self) -> io::Result<bool> {
-        let group = FanotifyGroup::parse(&fd_info(self)?);
-        Ok(group.is_some_and(|group| group.flags & libc::FAN_REPORT_TID != 0))
     }
 
     /// Creates a group that is notified of accesses, but cannot block them.
@@ -173,8 +155,7 @@ impl Group {
 
     /// Removes the mark from the inode behind `file`. Events that are already queued still need a response.
     pub fn unmark(&self, mark: Mark, file: BorrowedFd<'_>) -> io::Result<()> {
-        let legacy_mask = if mark == Mark::Open { LEGACY_MASK } else { 0 };
-        self.change_mark(libc::FAN_MARK_REMOVE, mark.mask() | legacy_mask, file)
+        self.change_mark(libc::FAN_MARK_REMOVE, mark.mask(), file)
     }
 
     /// Removes all marks from the inode at this path. Does not open the file, because open(2) could block on a

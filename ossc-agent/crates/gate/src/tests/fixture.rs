@@ -164,13 +164,15 @@ impl GateFixture {
 
     /// With this mode.
     pub(super) fn with_mode(root: &str, mode: Mode, capacity: usize) -> Self {
-        Self::with_group(root, mode, capacity, new_group().unwrap())
-    }
-
-    /// With this group.
-    pub(super) fn with_group(root: &str, mode: Mode, capacity: usize, group: Group) -> Self {
         let (dir, file) = Self::file_on(root);
-        Self::start(dir, file, mode, capacity, (group, PendingEvents::create().unwrap()), Vec::new())
+        Self::start(
+            dir,
+            file,
+            mode,
+            capacity,
+            (new_group().unwrap(), PendingEvents::create().unwrap()),
+            Vec::new(),
+        )
     }
 
     /// With a file that its readers only read, where the gate holds opens.
