@@ -4,6 +4,7 @@
 //! The same run with the gate switched off, which is possible only in builds with debug assertions, must report wrong
 //! bytes. Otherwise these tests would prove nothing.
 
+pub(crate) mod engine;
 mod gate;
 mod kernel_lock;
 mod once;
@@ -11,6 +12,7 @@ mod pod;
 mod reader_itself;
 mod timeout;
 mod ways_in;
+mod wrong_bytes;
 
 use std::path::Path;
 

@@ -29,6 +29,7 @@ use super::mode::{new_group, scratch_file};
 use ossc_base::ByteRange;
 use ossc_sys::fanotify::{Mark, PermissionEvent, Silencer};
 use ossc_sys::mounts;
+use ossc_sys::process::ProcessIdentity;
 use ossc_sys::procfs::{self, SignalMasks, ThreadState, WaitingCall};
 
 /// The numbers of the system calls that map a file.
@@ -43,22 +44,24 @@ const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of threads whose process ids are cached.
 const MAX_CACHED_THREADS: usize = 4096;
 
-/// A cache that maps thread ids to process ids. An entry can become wrong if its thread exits and the kernel gives
-/// the same id to a thread of another process.
-///
-/// The cache is therefore meant only for metrics and for recording the order of reads.
+/// Finds the processes of threads. Thread ids are reused, so each key has the start time of its thread.
 #[derive(Default)]
-pub(super) struct ProcessCache(HashMap<u32, u32>);
+pub(super) struct ProcessCache(HashMap<ProcessIdentity, ProcessIdentity>);
 
 impl ProcessCache {
-    /// Process id of the thread behind an event.
-    pub(super) fn process_of(&mut self, tid: u32) -> u32 {
+    /// The process of a thread. `None` if the thread has exited, or is outside of the agent's pid namespace.
+    pub(super) fn process_of(&mut self, tid: u32) -> Option<ProcessIdentity> {
+        let thread = ProcessIdentity::of(tid).ok()?;
+        if let Some(process) = self.0.get(&thread) {
+            return Some(*process);
+        }
+
         if self.0.len() >= MAX_CACHED_THREADS {
             self.0.clear();
         }
-
-        // The lookup fails for a thread that was just killed. Fall back to its thread id.
-        *self.0.entry(tid).or_insert_with(|| procfs::process_id_of(tid).unwrap_or(tid))
+        let process = procfs::process_id_of(tid).and_then(ProcessIdentity::of).ok()?;
+        self.0.insert(thread, process);
+        Some(process)
     }
 }
 

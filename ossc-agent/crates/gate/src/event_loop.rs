@@ -40,11 +40,11 @@ use super::held_readers::{GateContext, HeldReaders};
 use super::mailbox::{Message, RangeFetcher};
 use super::mode::Mode;
 use super::opener::OpenPolicy;
-use ossc_base::{Access, AccessKind, ByteRange};
+use ossc_base::{Access, AccessKind, ByteRange, lock};
 use ossc_keeper::{InheritedEvent, PendingRead};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, MAX_BATCH_EVENTS, MalformedRecord, PermissionEvent};
-use ossc_sys::process::monotonic_ns;
+use ossc_sys::process::{ProcessIdentity, monotonic_ns};
 use ossc_sys::procfs::is_own_thread;
 
 /// How long the thread keeps checking for another event in a busy loop before it sleeps.
@@ -76,6 +76,21 @@ struct ReadRanges {
     requested: ByteRange,
     /// The bytes that must be loaded before the call continues. For a mapping, this is the whole file.
     required: ByteRange,
+}
+
+/// The thread behind an event.
+#[derive(Clone, Copy)]
+struct Reader {
+    tid: u32,
+    /// See [`ProcessCache::process_of`].
+    process: Option<ProcessIdentity>,
+}
+
+impl Reader {
+    /// The id of the process, or that of the thread if the process is unknown.
+    fn pid(self) -> u32 {
+        self.process.map_or(self.tid, ProcessIdentity::pid)
+    }
 }
 
 /// The state of the gate's thread.
@@ -385,7 +400,15 @@ impl GateThread {
         match self.files.get(&inode) {
             Some(FileState::Gated { file, .. }) => {
                 let file = Arc::clone(file);
-                if event.is_open { self.on_open(event, file) } else { self.on_read(event, file) }
+                let reader = Reader { tid: event.pid, process: self.processes.process_of(event.pid) };
+                if is_own_thread(reader.tid) {
+                    // The gate never blocks the agent's own threads, and does not report their accesses.
+                    self.held.answer(&event, Ok(()));
+                } else if event.is_open {
+                    self.on_open(event, reader, file);
+                } else {
+                    self.on_read(event, reader, file);
+                }
             }
             Some(FileState::Released) => self.held.answer(&event, Ok(())),
             // The remaining cases are failed and unknown files. Only the agent's own threads may access them.
@@ -408,13 +431,9 @@ impl GateThread {
     /// `Mode::Open` is for kernels that cannot block mmap(2). An open(2) therefore waits, unless the process is known
     /// not to map the file. In `Mode::PreContent`, each later read or mapping waits for its own bytes. An open(2)
     /// therefore continues, unless `OpenPolicy` has a reason to make it wait.
-    fn on_open(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
-        if is_own_thread(event.pid) {
-            return self.held.answer(&event, Ok(()));
-        }
-
+    fn on_open(&mut self, event: PermissionEvent, reader: Reader, file: Arc<dyn GatedFile>) {
         let path = file.path().display();
-        let pid = self.processes.process_of(event.pid);
+        let pid = reader.pid();
         if self.mode != Mode::Open {
             let Some(why) = self.open_policy.whole_file_reason(event.fd.as_fd(), pid) else {
                 return self.held.answer(&event, Ok(()));
@@ -427,35 +446,27 @@ impl GateThread {
 
         let whole = ByteRange::new(0, file.layout().size());
         if self.mode == Mode::Open {
-            self.observe(&event, AccessKind::Open, &*file, whole);
+            self.observe(reader, AccessKind::Open, &*file, whole);
         }
 
         match decide(whole, |range| file.covers(range), self.stopping) {
-            Verdict::Allow => self.held.answer(&event, Ok(())),
+            Verdict::Allow => self.allow(&event, reader, &*file, whole),
             Verdict::Deny(errno) => self.held.answer(&event, Err(errno)),
-            Verdict::Hold => self.hold(event, file, whole),
+            Verdict::Hold => self.hold(event, reader, file, whole),
         }
     }
 
     /// Handles a read or a mapping.
-    fn on_read(&mut self, event: PermissionEvent, file: Arc<dyn GatedFile>) {
+    fn on_read(&mut self, event: PermissionEvent, reader: Reader, file: Arc<dyn GatedFile>) {
         let ReadRanges { requested, required } = self.read_ranges(&event, &*file);
 
         // Most readers find their bytes loaded. Answer them before doing anything else.
         let verdict = decide(required, |range| file.covers(range), self.stopping);
         if verdict == Verdict::Allow {
-            self.held.answer(&event, Ok(()));
+            self.allow(&event, reader, &*file, required);
         }
 
-        // The gate never blocks the agent's own threads, and does not report their accesses to the observer.
-        if is_own_thread(event.pid) {
-            if verdict != Verdict::Allow {
-                self.held.answer(&event, Ok(()));
-            }
-            return;
-        }
-
-        self.observe(&event, AccessKind::Read, &*file, requested);
+        self.observe(reader, AccessKind::Read, &*file, requested);
 
         match verdict {
             Verdict::Allow => {}
@@ -465,8 +476,16 @@ impl GateThread {
                 self.held.fetch(&*file, required);
                 self.held.answer(&event, Err(Errno::EAGAIN));
             }
-            Verdict::Hold => self.hold(event, file, required),
+            Verdict::Hold => self.hold(event, reader, file, required),
         }
+    }
+
+    /// Lets a reader continue with `range`, and remembers that its process has seen these bytes.
+    fn allow(&self, event: &PermissionEvent, reader: Reader, file: &dyn GatedFile, range: ByteRange) {
+        if let Some(process) = reader.process {
+            lock(&self.shared.early_reads).record(process, file.inode(), range);
+        }
+        self.held.answer(event, Ok(()));
     }
 
     /// Finds out which bytes a read or a mapping asks for, and which bytes it must wait for.
@@ -488,10 +507,16 @@ impl GateThread {
     }
 
     /// Keeps the reader blocked until `range` of the file is loaded.
-    fn hold(&mut self, mut event: PermissionEvent, file: Arc<dyn GatedFile>, range: ByteRange) {
+    fn hold(
+        &mut self,
+        mut event: PermissionEvent,
+        reader: Reader,
+        file: Arc<dyn GatedFile>,
+        range: ByteRange,
+    ) {
         // The `pid` of an event may be a thread id. Replace it with the process id, because held readers are listed
         // and interrupted by process id.
-        event.pid = self.processes.process_of(event.pid);
+        event.pid = reader.pid();
 
         // Find out whether this is the first reader that waits for the file. The answer selects the log level.
         let is_first = match self.files.get_mut(&file.inode()) {
@@ -506,10 +531,15 @@ impl GateThread {
     }
 
     /// Passes an access on to the observer.
-    fn observe(&mut self, event: &PermissionEvent, kind: AccessKind, file: &dyn GatedFile, range: ByteRange) {
-        let tid = event.pid;
-        let pid = self.processes.process_of(tid);
-        let access = Access { file: file.id(), range, kind, pid, tid, at_ns: monotonic_ns() };
+    fn observe(&self, reader: Reader, kind: AccessKind, file: &dyn GatedFile, range: ByteRange) {
+        let access = Access {
+            file: file.id(),
+            range,
+            kind,
+            pid: reader.pid(),
+            tid: reader.tid,
+            at_ns: monotonic_ns(),
+        };
 
         // Fails only if the observer has panicked.
         self.accesses.send(access).ok();

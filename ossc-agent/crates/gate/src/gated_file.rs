@@ -7,7 +7,7 @@
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 
-use ossc_base::{ByteRange, FileId, Layout};
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout};
 use ossc_modeldir::Inode;
 
 /// A file whose readers the gate blocks until their bytes have arrived.
@@ -24,6 +24,8 @@ pub trait GatedFile: Send + Sync {
     fn path(&self) -> &Path;
     /// Whether every byte of the range is written to the file and visible to any reader.
     fn covers(&self, range: ByteRange) -> bool;
+    /// The CRC-64 of the bytes that a block has now, or `None` if the block is missing.
+    fn block_crc64(&self, block: BlockIndex) -> Option<u64>;
 
     /// Whether the gate blocks individual reads of this file, even in `Mode::Open`.
     ///
@@ -63,5 +65,9 @@ impl GatedFile for ossc_modeldir::File {
 
     fn covers(&self, range: ByteRange) -> bool {
         self.ready().covers(range)
+    }
+
+    fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
+        self.block_crc64(block)
     }
 }

@@ -17,18 +17,20 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use nix::errno::Errno;
 
+use super::early_reads::EarlyReads;
 use super::gated_file::GatedFile;
 use super::mailbox::{FetchReply, Mailbox, RangeFetcher};
 use super::metrics::{GateMetrics, WaitingReader};
-use ossc_base::{ByteRange, millis};
+use ossc_base::{ByteRange, lock, millis};
 use ossc_keeper::{PendingEvents, PendingRead};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{Group, PermissionEvent};
+use ossc_sys::process::ProcessIdentity;
 
 /// Logs at `$level` for the first held reader of a file, and at debug level for all others.
 macro_rules! log_first {
@@ -54,7 +56,7 @@ struct HeldReader {
     is_first: bool,
     /// Whether the range is being fetched a second time, because it was still missing after a successful fetch.
     refetched: bool,
-    /// Whether the reader is in an open(2) whose bytes are all loaded, and only waits until the file is verified.
+    /// Whether all bytes of the file are loaded, so that the reader only waits until the file is verified.
     awaits_completion: bool,
 }
 
@@ -182,14 +184,15 @@ impl HeldReaders {
         }
         let Some(mut reader) = self.readers.remove(&ticket) else { return };
 
-        // An open(2) waits for two replies under the same ticket. The first says that the bytes are loaded, and the
-        // second that the file is verified. `awaits_completion` is set if this reply is the second.
-        let needs_verified_file = reader.event.is_open && !reader.awaits_completion;
-        reader.awaits_completion = false;
+        // A reader that has waited for the last bytes of a file may exit before a signal could tell it that they are
+        // wrong. So it waits for a second reply under the same ticket, which says that the file is verified.
+        let was_verified = std::mem::take(&mut reader.awaits_completion);
+        let whole = ByteRange::new(0, reader.file.layout().size());
 
-        if needs_verified_file && outcome.is_ok() && reader.file.covers(reader.range) {
-            // An open(2) has its bytes, but must still wait for the verification.
+        if !was_verified && outcome.is_ok() && reader.file.covers(whole) {
             self.await_completion(ticket, reader);
+        } else if was_verified && self.is_misled(&reader) {
+            self.answer_reader(reader, Err(Errno::EIO));
         } else if outcome.is_err() || reader.file.covers(reader.range) {
             // The fetch has failed, or has delivered the bytes.
             self.advance_or_answer(reader, outcome);
@@ -199,7 +202,13 @@ impl HeldReaders {
         }
     }
 
-    /// Keeps holding an open(2) whose bytes are loaded, until the file's checksum is verified and its times are set.
+    /// Whether the reader's process has read other bytes of the file earlier than the file has now.
+    fn is_misled(&self, reader: &HeldReader) -> bool {
+        ProcessIdentity::of(reader.event.pid)
+            .is_ok_and(|process| lock(&self.shared.early_reads).is_misled(process, reader.file.inode()))
+    }
+
+    /// Keeps holding a reader whose bytes are loaded, until the file's checksum is verified and its times are set.
     fn await_completion(&mut self, ticket: u64, mut reader: HeldReader) {
         reader.awaits_completion = true;
         let file = reader.file.id();
@@ -281,6 +290,11 @@ impl HeldReaders {
 
         let wait = since.elapsed();
         self.shared.metrics.on_released(metrics_id, wait);
+        if outcome.is_ok()
+            && let Ok(process) = ProcessIdentity::of(event.pid)
+        {
+            lock(&self.shared.early_reads).record(process, file.inode(), range);
+        }
         self.answer_pending(&event, outcome);
 
         let path = file.path().display();
@@ -365,6 +379,7 @@ pub(super) struct GateContext {
     pub(super) group: Group,
     /// The list of held readers, from which the next agent learns about them if this agent is killed.
     pub(super) record: PendingEvents,
+    pub(super) early_reads: Mutex<EarlyReads>,
     pub(super) mailbox: Mailbox,
     pub(super) metrics: GateMetrics,
 }

@@ -24,6 +24,7 @@
 mod caller;
 mod capacity;
 mod decision;
+mod early_reads;
 mod error;
 mod event_loop;
 mod gated_file;
@@ -38,13 +39,14 @@ mod visibility;
 mod tests;
 
 use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::JoinHandle;
 
 use nix::errno::Errno;
 
 pub use self::caller::probe_fds;
 pub use self::capacity::Capacity;
+use self::early_reads::Discarded;
 pub use self::error::Error;
 use self::event_loop::GateThread;
 pub use self::gated_file::GatedFile;
@@ -54,7 +56,7 @@ use self::mailbox::{Mailbox, Message};
 pub use self::metrics::{GateMetrics, GateStats, WaitingReader};
 pub use self::mode::{Mode, RangeAccuracy, drops_events_on_unmark, new_group, probe, probe_kernel};
 pub use self::visibility::HiddenReaders;
-use ossc_base::{Access, ByteRange};
+use ossc_base::{Access, ByteRange, lock};
 use ossc_keeper::{InheritedEvent, PendingEvents};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{Group, Mark};
@@ -90,7 +92,13 @@ impl Gate {
     ) -> Result<Self, Error> {
         let (mailbox, messages) = Mailbox::new().map_err(Error::Start)?;
         let metrics = GateMetrics::default();
-        let shared = Arc::new(GateContext { group, record: held_list, mailbox, metrics });
+        let shared = Arc::new(GateContext {
+            group,
+            record: held_list,
+            early_reads: Mutex::default(),
+            mailbox,
+            metrics,
+        });
 
         // The observer exits when the gate's thread drops the sender.
         let (access_sender, access_receiver) = mpsc::channel();
@@ -120,6 +128,7 @@ impl Gate {
         // Send this message before adding the mark, so that the gate's thread knows the file when its first event
         // arrives. The thread need not wake up now: it reads its messages before it decides about an unknown file.
         self.shared.mailbox.send_without_wake(Message::AddFile(Arc::clone(&file)));
+        lock(&self.shared.early_reads).watch(Arc::clone(&file));
 
         // In `Mode::Open`, an open(2) normally waits for the whole file, so reads need no events. But if
         // `holds_reads` is true, some processes may open the file before it is complete. The gate must then block
@@ -157,6 +166,8 @@ impl Gate {
             return;
         }
 
+        lock(&self.shared.early_reads).settle(file.inode());
+
         // Remove every event that `gate_file` may have requested, in this agent or in an earlier one.
         let mark = match self.mode.mark() {
             Mark::Open => Mark::OpenAndAccess,
@@ -181,12 +192,15 @@ impl Gate {
     /// Fails all readers of a file that can never be completed. Held and later readers fail with `errno`, even for
     /// bytes that are loaded.
     pub fn fail(&self, file: &dyn GatedFile, errno: Errno) {
+        lock(&self.shared.early_reads).settle(file.inode());
         self.shared.mailbox.send(Message::Fail(file.inode(), errno));
     }
 
     /// Answers all held readers, with EIO where bytes are missing. Later reads of missing bytes fail with EIO, too.
     /// Returns when all held readers are answered.
     pub fn stop(&self) {
+        lock(&self.shared.early_reads).kill_misled(Discarded::Wrong);
+
         let (sender, answered) = mpsc::channel();
         self.shared.mailbox.send(Message::Stop(sender));
         // The thread sends nothing, so `recv` always fails. It returns when the thread drops the sender, which the
@@ -211,6 +225,15 @@ impl Gate {
         self.shared.mailbox.send(Message::Detach(sender));
         // The thread sends nothing, so `recv` always fails. It returns when the thread exits and drops the sender.
         detached.recv().ok();
+
+        // The next agent does not know what was read until now.
+        lock(&self.shared.early_reads).kill_misled(Discarded::Wrong);
+    }
+
+    /// Kills the processes that have read a block which was then fetched again with other bytes. Call it several times
+    /// a second.
+    pub fn kill_misled_readers(&self) {
+        lock(&self.shared.early_reads).kill_misled(Discarded::Undecided);
     }
 
     /// Lets held processes handle signals such as SIGTERM. Call it several times a second.

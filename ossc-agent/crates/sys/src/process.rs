@@ -137,6 +137,42 @@ pub fn end_by_signal(number: i32) {
     unsafe { libc::raise(number) };
 }
 
+/// A process or thread, as opposed to a later one that gets the same id.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct ProcessIdentity {
+    pid: u32,
+    start_time: u64,
+}
+
+impl ProcessIdentity {
+    /// Identifies the process or thread that has this id now.
+    pub fn of(pid: u32) -> io::Result<Self> {
+        Ok(Self { pid, start_time: crate::procfs::start_time(pid)? })
+    }
+
+    /// The id in the pid namespace of this process.
+    #[must_use]
+    pub fn pid(self) -> u32 {
+        self.pid
+    }
+
+    /// Whether the id still belongs to this process.
+    #[must_use]
+    pub fn exists(self) -> bool {
+        Self::of(self.pid).is_ok_and(|current| current == self)
+    }
+
+    /// Sends SIGKILL. Fails with ESRCH if the process is gone, even if another one has its id.
+    pub fn kill(self) -> io::Result<()> {
+        // A descriptor of /proc/PID stays bound to one process (pidfd_send_signal(2)), so open it before the check.
+        let process = std::fs::File::open(format!("/proc/{}", self.pid));
+        if !self.exists() {
+            return Err(Errno::ESRCH.into());
+        }
+        Ok(rustix::process::pidfd_send_signal(process?, rustix::process::Signal::KILL)?)
+    }
+}
+
 /// Duplicates a descriptor. The duplicate has the lowest free number that is at least `least`.
 pub fn duplicate_fd_from(fd: impl AsFd, least: RawFd) -> io::Result<OwnedFd> {
     let number = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(least))?;
@@ -216,6 +252,24 @@ pub fn lower_priority() {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_later_process_with_the_same_id_is_not_killed() {
+        use std::os::unix::process::ExitStatusExt;
+
+        for (age, expected) in [(1, Signal::SIGTERM), (0, Signal::SIGKILL)] {
+            let mut child = std::process::Command::new("sleep").arg("infinity").spawn().unwrap();
+            let current = ProcessIdentity::of(child.id()).unwrap();
+            let target = ProcessIdentity { start_time: current.start_time - age, ..current };
+
+            let result = target.kill();
+            let pid = nix::unistd::Pid::from_raw(child.id().cast_signed());
+            nix::sys::signal::kill(pid, Signal::SIGTERM).unwrap();
+
+            assert_eq!(child.wait().unwrap().signal(), Some(expected as i32));
+            assert_eq!(result.is_ok(), target == current);
+        }
+    }
 
     #[test]
     fn open_files_can_reach_the_hard_limit() {

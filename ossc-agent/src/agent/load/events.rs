@@ -66,6 +66,7 @@ impl AgentLoop<'_> {
         if let Some(protection) = &self.parts.protection {
             // A process cannot handle SIGTERM while the gate blocks it. Interrupt its read so that it can shut down.
             protection.gate().interrupt_signalled();
+            protection.gate().kill_misled_readers();
         }
         self.check_comparison();
         self.record_readers();

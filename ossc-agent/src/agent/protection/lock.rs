@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::read_only::ReadOnlyPrograms;
-use ossc_base::{ByteRange, FileId, Layout, error_chain, lock, millis};
+use ossc_base::{BlockIndex, ByteRange, FileId, Layout, error_chain, lock, millis};
 use ossc_bpf::lock::{HeldCalls, KernelLock, Leftovers, LockError};
 use ossc_gate::{GatedFile, Mode};
 use ossc_modeldir::{File, Inode, STATE_DIR};
@@ -384,6 +384,10 @@ impl GatedFile for LockedFile {
             self.lock.allow_reads(&self.file);
         }
         covers
+    }
+
+    fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
+        self.file.block_crc64(block)
     }
 
     fn holds_reads(&self) -> bool {

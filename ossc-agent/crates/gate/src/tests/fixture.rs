@@ -19,7 +19,7 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use crate::{Capacity, FetchReply, Gate, GatedFile, Mode, RangeAccuracy, RangeFetcher, new_group, probe};
-use ossc_base::{Access, BlockSize, ByteRange, FileId, Layout};
+use ossc_base::{Access, BlockIndex, BlockSize, ByteRange, FileId, Layout};
 use ossc_keeper::{InheritedEvent, PendingEvents, PendingRead};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, Group, Mark, PermissionEvent};
@@ -117,6 +117,9 @@ impl GatedFile for TestFile {
     fn covers(&self, range: ByteRange) -> bool {
         let ready = self.ready.load(Ordering::Acquire);
         self.layout().blocks_of(range).all(|block| ready & (1 << block) != 0)
+    }
+    fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
+        self.covers(self.layout().range_of(block)).then_some(0)
     }
     fn holds_reads(&self) -> bool {
         self.is_only_read
