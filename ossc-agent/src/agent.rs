@@ -14,6 +14,7 @@
 //! keeper that it is exiting. A shutdown for a restart leaves files and readers as they are, and hands them over to the
 //! keeper.
 
+pub(crate) mod boot_rule;
 mod checkpoint;
 mod command;
 mod comparison;
@@ -227,6 +228,7 @@ fn take_over(model_dir: &Path, listen_fds: ListenFds) -> Result<Option<Inherited
     // No process blocks the readers of visible incomplete files, so hide these files now, even if the object store
     // turns out to be down.
     ossc_modeldir::hide_incomplete(model_dir, ossc_modeldir::LOCK_TIMEOUT)?;
+    boot_rule::remove_abandoned(model_dir, model_dir);
     Ok(None)
 }
 

@@ -40,7 +40,7 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
     Dependency { program, package, purpose }
 }
 
-const TEST_DEPENDENCIES: [Dependency; 18] = [
+const TEST_DEPENDENCIES: [Dependency; 19] = [
     needs("cc", "gcc", "links all programs and compiles the C code of ring"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),
@@ -55,6 +55,7 @@ const TEST_DEPENDENCIES: [Dependency; 18] = [
     needs("curl", "curl", "sends plain HTTP requests"),
     needs("openssl", "openssl", "creates the RSA keys of Google and Azure"),
     needs("bsdtar", "libarchive-tools", "an archiver that searches for holes"),
+    needs("systemd-tmpfiles", "systemd", "removes incomplete files as a boot does"),
     needs("rsync", "rsync", "copies files as administrators do"),
     needs("sudo", "sudo", "starts the agent of `run --sudo`"),
     needs("qemu-img", "qemu-utils", "reads files as disk images"),

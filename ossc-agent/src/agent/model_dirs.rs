@@ -14,7 +14,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::Error;
+use super::{Error, boot_rule};
 use ossc_keeper::Takeover;
 use ossc_load::Destination;
 use ossc_load::recorded::missing_files;
@@ -62,6 +62,7 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         Err(error) => return Err(error.into()),
     }
 
+    boot_rule::remove_abandoned(model_dir, model_dir);
     // In the cache of a model hub, give the files that root has created to the user of that cache.
     Destination::at(model_dir.to_owned()).release(None);
     // Remove the kernel lock. Until now, it has failed the reads of programs that still have a hidden file open.

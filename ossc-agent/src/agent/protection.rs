@@ -20,6 +20,8 @@
 //! | gate | they wait until their bytes are fetched | the agent exits |
 //! | keeper | they wait for the next agent | the takeover deadline passes, or its container ends |
 //! | descriptor store of systemd | they wait for the next agent | the unit stops |
+//!
+//! None of them survives a power loss. For that case, a [`BootRule`] lists the same files.
 
 mod lock;
 mod read_only;
@@ -36,6 +38,7 @@ use tokio::sync::watch;
 
 use self::lock::FileLock;
 use self::read_only::ReadOnlyPrograms;
+use super::boot_rule::BootRule;
 use super::learn::AccessLearner;
 use super::{Error, service};
 use ossc_base::error_chain;
@@ -54,6 +57,7 @@ pub(super) struct ReaderProtection {
     gate: Gate,
     lock: Arc<FileLock>,
     keeper: Keeper,
+    boot_rule: Arc<BootRule>,
     /// Copies of the descriptors that the service manager keeps.
     fd_store: service::FdStore,
     /// A channel that is closed when the keeper exits or gives up its role.
@@ -175,7 +179,11 @@ impl ReaderProtection {
         };
 
         match start_gate() {
-            Ok((gate, keeper_exit)) => Ok(Self { gate, lock, keeper, fd_store, keeper_exit }),
+            Ok((gate, keeper_exit)) => {
+                let boot_rule = Arc::new(BootRule::new(model.model_dir()));
+                boot_rule.add(model.files().iter().filter(|file| file.lacks_bytes()));
+                Ok(Self { gate, lock, keeper, boot_rule, fd_store, keeper_exit })
+            }
             Err(error) => {
                 // No incomplete file is visible yet, so a newly started keeper has no readers. Stop it, or it would
                 // wait for another agent.
@@ -217,6 +225,7 @@ impl ReaderProtection {
         }
 
         self.fd_store.hold(file);
+        self.boot_rule.add([file]);
         Ok(())
     }
 
@@ -228,6 +237,7 @@ impl ReaderProtection {
         self.gate.release(file);
         self.keeper.release(file.inode());
         self.fd_store.release(file.inode());
+        self.boot_rule.release(file);
     }
 
     /// Releases all complete files. The event loop may not have handled the completion of the last files yet.
@@ -295,6 +305,8 @@ impl ReaderProtection {
     pub(super) fn maintain(&mut self, is_complete: bool) {
         // Log and remember the programs that tried to map an incomplete file and were refused.
         self.lock.check_mappings();
+        let boot_rule = Arc::clone(&self.boot_rule);
+        tokio::task::spawn_blocking(move || boot_rule.remove_synced());
         self.keeper.release_unused_files();
         if is_complete && !self.keeper.has_stale_files() {
             self.fd_store.release_group();
@@ -305,6 +317,7 @@ impl ReaderProtection {
     /// `deadline`. The agent must not be the last holder.
     pub(super) fn hand_over_readers(self, model: &ModelFiles, deadline: Duration) {
         self.release_complete(model);
+        self.boot_rule.freeze();
         self.gate.detach();
         self.keeper.announce_exit(deadline);
         drop(self.keeper);
@@ -320,6 +333,7 @@ impl ReaderProtection {
     /// Fails the waiting readers, and tells the keeper to fail future readers. Incomplete files must be hidden already.
     pub(super) fn shut_down(mut self, model: &ModelFiles) {
         self.release_complete(model);
+        self.boot_rule.freeze();
 
         let files = incomplete_fds(model);
         if !files.is_empty() || self.keeper.has_stale_files() {

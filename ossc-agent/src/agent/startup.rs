@@ -28,7 +28,7 @@ use super::load_parts::LoadParts;
 use super::monitor::Monitor;
 use super::network_wait::NetworkWait;
 use super::protection::{ReaderProtection, is_gate_disabled};
-use super::{Error, header_prefetch, model_dirs, observe, service, shared_order};
+use super::{Error, boot_rule, header_prefetch, model_dirs, observe, service, shared_order};
 use crate::error::LoadError;
 use ossc_base::Object;
 use ossc_config::Config;
@@ -149,6 +149,7 @@ pub(super) async fn prepare(
         Ok(parts) => Ok((load, parts)),
         Err(error) => {
             load.undo(is_takeover)?;
+            boot_rule::remove(destination.model_dir());
             Err(error)
         }
     }

@@ -7,11 +7,12 @@
 //! In both cases, the keeper runs this same subcommand, with hidden flags.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::exit::{self, Exit};
 use super::logging;
+use crate::agent::boot_rule;
 use ossc_config::{Log, LogFormat, LogLevel};
 
 /// The argument that the service passes to the keepers that it starts.
@@ -65,8 +66,7 @@ impl Keeper {
             ossc_keeper::run(&ossc_keeper::Config {
                 model_dir: self.model_dir,
                 awaits_service: self.await_service,
-                // The keeper calls this function if its agent has died and no other agent takes over.
-                clean_up: ossc_load::release_abandoned,
+                clean_up,
             })
         } else {
             // Each keeper gets the options of the service. The first two words are the program and the subcommand.
@@ -79,4 +79,10 @@ impl Keeper {
             Err(source) => exit::from_system_error("keep readers held", source, exit::LOG_ON_STDERR),
         }
     }
+}
+
+/// See [`ossc_keeper::Config::clean_up`].
+fn clean_up(path: &Path, model_dir: &Path) {
+    boot_rule::remove_abandoned(path, model_dir);
+    ossc_load::release_abandoned(path, model_dir);
 }

@@ -172,6 +172,9 @@ impl Drop for MountGuard {
     }
 }
 
+/// Where agents write their rules for systemd-tmpfiles.
+pub const BOOT_RULES: &str = "/etc/tmpfiles.d";
+
 /// Moves this thread, and the processes that it starts, into a new mount namespace. The test harness runs each test in
 /// its own thread.
 pub fn unshare_mount_namespace() -> anyhow::Result<()> {
@@ -186,6 +189,10 @@ pub fn unshare_mount_namespace() -> anyhow::Result<()> {
         .context("cannot create a mount namespace; run the end-to-end tests as root")?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .context("make the mounts private")?;
+    // A killed agent leaves its rule there for the next boot.
+    if Path::new(BOOT_RULES).is_dir() {
+        mount(Some("rules"), BOOT_RULES, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    }
 
     DONE.set(true);
     Ok(())

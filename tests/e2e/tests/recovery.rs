@@ -1,6 +1,7 @@
 //! Tests of kills, restarts, shutdowns and power losses during a load.
 
 mod boot;
+mod boot_rule;
 pub(crate) mod crash_storm;
 mod durability;
 pub(crate) mod keeper;

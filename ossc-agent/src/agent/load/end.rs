@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::{AgentLoop, DRAIN_TIMEOUT, LoadEnd, ShutdownMode};
 use crate::agent::command::LoadCommand;
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{Error, FirstLine};
+use crate::agent::{Error, FirstLine, boot_rule};
 use ossc_base::error_chain;
 use ossc_config::AgentSettings;
 use ossc_keeper::Shutdown;
@@ -74,12 +74,16 @@ impl<'a> AgentLoop<'a> {
         let order = self.save_access_order();
         let readers = self.parts.learner.positions().readers();
         let incomplete = self.progress().files.incomplete();
-        let model_dir = self.load.placement.destination.model_dir().display().to_string();
+        let model_dir = self.load.placement.destination.model_dir().to_owned();
 
         // Drop the load in every arm. It must be gone before the wait below, and before the agent's other parts are
         // dropped.
         let result = match stopped {
-            Ok(Some(end)) => self.load.finish(end, &readers).map_err(Error::from),
+            Ok(Some(end)) => {
+                let finished = self.load.finish(end, &readers);
+                boot_rule::remove(&model_dir);
+                finished.map_err(Error::from)
+            }
             Ok(None) => {
                 drop(self.load);
                 Ok(())
@@ -95,7 +99,7 @@ impl<'a> AgentLoop<'a> {
             tracing::info!(
                 event = "load_interrupted",
                 incomplete,
-                model_dir,
+                model_dir = %model_dir.display(),
                 "load stopped before all files were complete; hint: start the agent again to resume it"
             );
         }
