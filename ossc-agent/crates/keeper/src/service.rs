@@ -20,7 +20,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -319,7 +319,10 @@ impl<'p> ServiceSocket<'p> {
     fn listen(path: &'p Path) -> io::Result<Self> {
         let (parent, name) = parent_and_name(path)?;
         fs::create_dir_all(parent)?;
-        ossc_sys::file::ignore_missing(fs::remove_file(path))?;
+        // Any other file is not ours to remove, and makes bind(2) fail.
+        if fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket()) {
+            ossc_sys::file::ignore_missing(fs::remove_file(path))?;
+        }
 
         let fd = unix_socket::listen_in(File::open(parent)?.as_fd(), name, SockType::SeqPacket)?;
         fs::set_permissions(path, Permissions::from_mode(MODE))?;
@@ -397,6 +400,13 @@ fn parent_and_name(socket: &Path) -> io::Result<(&Path, &str)> {
 mod tests {
     use super::*;
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+    #[test]
+    fn a_file_at_the_path_of_the_socket_stays() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(ServiceSocket::listen(file.path()).is_err());
+        assert!(file.path().is_file());
+    }
 
     #[test]
     fn a_probe_finds_a_live_service_without_a_connection() {
