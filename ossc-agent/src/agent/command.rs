@@ -26,7 +26,7 @@ use super::{Error, Outcome};
 use ossc_config::{Config, WaitMode};
 use ossc_load::Destination;
 use ossc_sys::command::{ChildProcess, OnParentDeath, exit_status};
-use ossc_sys::signals::{CaughtSignal, Signals};
+use ossc_sys::signals::CaughtSignal;
 use ossc_sys::systemd;
 
 /// The PROGRAM of a load, if there is one.
@@ -34,9 +34,6 @@ pub(super) struct LoadCommand<'a> {
     config: &'a Config,
     /// Process id of the launcher that starts the program, if this process does not.
     launcher: Option<u32>,
-    /// Whether the program waits for incomplete files at lock files, instead of being blocked by the gate. The client
-    /// library of a model hub, such as `huggingface_hub`, takes these locks in its cache.
-    waits_at_locks: bool,
     /// Bytes that the load has to fetch.
     missing: u64,
     /// Whether the program has yet to be started.
@@ -58,7 +55,7 @@ struct ProgramExit {
 }
 
 impl<'a> LoadCommand<'a> {
-    pub(super) fn new(config: &'a Config, launcher: Option<u32>, waits_at_locks: bool, missing: u64) -> Self {
+    pub(super) fn new(config: &'a Config, launcher: Option<u32>, missing: u64) -> Self {
         let (is_start_pending, inherited) = match reexec::start_kind() {
             StartKind::Fresh => (!config.command.is_empty(), None),
             StartKind::Reexec => (false, None),
@@ -69,7 +66,6 @@ impl<'a> LoadCommand<'a> {
         Self {
             config,
             launcher,
-            waits_at_locks,
             missing,
             is_start_pending,
             inherited,
@@ -96,18 +92,10 @@ impl<'a> LoadCommand<'a> {
         Ok(())
     }
 
-    /// Tells the user how the program waits for the model, and how much is left to download.
-    fn announce_start(&self) {
-        let bytes = self.missing;
-        let first_line =
-            if self.waits_at_locks { FirstLine::Locks { bytes } } else { FirstLine::Gate { bytes } };
-        first_line.log(self.config);
-    }
-
     /// Starts the program, asks the launcher to start it, or resumes waiting for it after a restart of the agent.
     fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
         if is_started_by_run(self.config) && self.inherited.is_none() {
-            self.announce_start();
+            FirstLine::Gate { bytes: self.missing }.log(self.config);
         }
 
         let own_pid = std::process::id();
@@ -183,25 +171,6 @@ impl<'a> LoadCommand<'a> {
         }
     }
 
-    /// Waits for the program after the load ended, and forwards signals to it. Also returns the reason why the model is
-    /// still needed, if there is one.
-    pub(super) async fn wait_for_end(mut self, mut signals: Signals) -> (Outcome, Option<Need>) {
-        while self.child.is_some() {
-            tokio::select! {
-                caught = signals.next() => drop(self.on_signal(caught)),
-                status = self.exited() => self.on_exit(status),
-            }
-        }
-
-        // The load is over, so no further file will arrive. With these two values, `ended` ignores missing files.
-        let is_complete = true;
-        let is_awaited = false;
-        match self.ended(&[], is_complete, is_awaited) {
-            Some((status, need)) => (Outcome::CommandExited(status), need),
-            None => (Outcome::Stopped, None),
-        }
-    }
-
     /// Records the exit of the program.
     pub(super) fn on_exit(&mut self, status: ExitStatus) {
         self.child = None;
@@ -222,8 +191,7 @@ impl<'a> LoadCommand<'a> {
     ///   result is true whatever the exit code was.
     /// - Otherwise, the result is true only if the program succeeded and its hub client was not in offline mode.
     fn has_promised_model(&self) -> bool {
-        let has_links =
-            Destination::of(self.config).moves_files() && !self.waits_at_locks && !self.config.in_memory;
+        let has_links = Destination::of(self.config).moves_files() && !self.config.in_memory;
         let has_exited_by_itself =
             !self.is_stopped && self.exit.as_ref().is_some_and(|exit| exit.status.code().is_some());
 

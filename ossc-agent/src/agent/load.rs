@@ -79,9 +79,6 @@ enum Exit {
     /// The load is over.
     Ended(Outcome),
     Failed(Error),
-    /// The load cannot fetch the remaining files. The PROGRAM fetches them itself, through a model hub's client
-    /// library.
-    Fallback(Error),
     /// The agent must restart, because an object changed in the object store.
     Restart,
 }
@@ -148,9 +145,6 @@ pub(super) async fn run(
         }
     };
 
-    // `shut_down` must know whether a hub's client will fetch the remaining files. That is true only for
-    // `Exit::Fallback`, where `fall_back_to_client` calls `shut_down` by itself.
-    let has_fallback = false;
     match exit {
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
@@ -158,14 +152,13 @@ pub(super) async fn run(
             agent.parts.probes.detach();
             // A load that ends because the model is complete leaves that model for later readers.
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
-            agent.shut_down(has_fallback).await.result?;
+            agent.shut_down().await?;
             Ok(LoadEnd::Finished { outcome, is_model_unneeded })
         }
         Exit::Failed(error) => {
-            agent.shut_down(has_fallback).await.result?;
+            agent.shut_down().await?;
             Err(error)
         }
-        Exit::Fallback(cause) => Ok(agent.fall_back_to_client(&cause).await),
         Exit::Restart => {
             let command = agent.command.pid();
             agent.stop_for_restart().await;
@@ -243,7 +236,6 @@ impl<'a> AgentLoop<'a> {
             command: LoadCommand::new(
                 config,
                 launcher,
-                load.placement.holds_locks(),
                 progress.total.saturating_sub(load.initial_bytes_ready),
             ),
             disk: DiskBottleneckDetector::new(config, model.model_dir()),
@@ -293,10 +285,6 @@ impl<'a> AgentLoop<'a> {
         // Attaching the probes is the last step that needs the capabilities of the setup.
         if !self.parts.probes.is_attaching() {
             self.drop_setup_capabilities();
-        }
-        // Fetch first what a hub's client is waiting for. After an error, that client must fetch the files itself.
-        if let Some(error) = self.serve_client() {
-            return Some(Exit::Fallback(error.into()));
         }
 
         // Once the PROGRAM has ended, decide whether the load ends with it. `is_awaited` means that the load could

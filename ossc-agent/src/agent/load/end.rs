@@ -13,16 +13,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{AgentLoop, DRAIN_TIMEOUT, LoadEnd, ShutdownMode};
-use crate::agent::command::LoadCommand;
+use super::{AgentLoop, DRAIN_TIMEOUT, ShutdownMode};
 use crate::agent::protection::ReaderProtection;
-use crate::agent::{Error, FirstLine, boot_rule};
-use ossc_base::error_chain;
+use crate::agent::{Error, boot_rule};
 use ossc_config::AgentSettings;
 use ossc_keeper::Shutdown;
 use ossc_load::End;
 use ossc_modeldir::File;
-use ossc_sys::signals::Signals;
 
 /// How long to wait for the blocks that are being downloaded, when the container or the machine shuts down.
 ///
@@ -30,14 +27,7 @@ use ossc_sys::signals::Signals;
 /// time as well.
 const LAST_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The result of a shutdown, and the parts that outlive the load.
-pub(super) struct StoppedLoad<'a> {
-    pub(super) result: Result<(), Error>,
-    command: LoadCommand<'a>,
-    signals: Signals,
-}
-
-impl<'a> AgentLoop<'a> {
+impl AgentLoop<'_> {
     /// Prepares for the agent to re-execute itself.
     ///
     /// Saves the progress, but leaves the files and their readers as they are. The keeper keeps the readers blocked, as
@@ -64,11 +54,8 @@ impl<'a> AgentLoop<'a> {
     }
 
     /// Ends the load.
-    ///
-    /// `has_fallback` means that the running program downloads the remaining files itself, with a model hub's client
-    /// library such as `huggingface_hub`.
-    pub(super) async fn shut_down(mut self, has_fallback: bool) -> StoppedLoad<'a> {
-        let stopped = self.stop_parts(has_fallback).await;
+    pub(super) async fn shut_down(mut self) -> Result<(), Error> {
+        let stopped = self.stop_parts().await;
 
         // Start to save the order in which the files were read, so that the next load can fetch in that order.
         let order = self.save_access_order();
@@ -105,11 +92,10 @@ impl<'a> AgentLoop<'a> {
         }
 
         // A refused update takes precedence over any error of the shutdown.
-        let result = match self.refusal {
+        match self.refusal {
             Some(refusal) => Err(refusal.into()),
             None => result,
-        };
-        StoppedLoad { result, command: self.command, signals: self.parts.signals }
+        }
     }
 
     /// Stops all parts of the agent. Returns how the load ends, or `None` if the next agent continues the load.
@@ -118,7 +104,7 @@ impl<'a> AgentLoop<'a> {
     ///
     /// With [`ShutdownMode::HandOver`], the files stay visible, and the keeper takes over the blocked readers. If no
     /// keeper outlives the agent, the readers get an error in this mode too.
-    async fn stop_parts(&mut self, has_fallback: bool) -> Result<Option<End>, Error> {
+    async fn stop_parts(&mut self) -> Result<Option<End>, Error> {
         let is_incomplete = self.load.model.files().iter().any(|file| file.lacks_bytes());
         let mut is_handed_over =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
@@ -180,11 +166,11 @@ impl<'a> AgentLoop<'a> {
         let protection = self.parts.protection.take();
         self.release_readers(protection)?;
         self.finish_peers().await;
-        Ok(Some(self.classify_end(shutdown, has_fallback)))
+        Ok(Some(self.classify_end(shutdown)))
     }
 
     /// Classifies the end of a load that no other agent continues.
-    fn classify_end(&self, shutdown: Shutdown, has_fallback: bool) -> End {
+    fn classify_end(&self, shutdown: Shutdown) -> End {
         if self.load.model.is_complete() {
             End::Complete
         } else if self.command.has_succeeded()
@@ -195,32 +181,9 @@ impl<'a> AgentLoop<'a> {
             End::Unneeded
         } else if shutdown != Shutdown::Process {
             End::Shutdown
-        } else if has_fallback {
-            End::Fallback
         } else {
             End::Stopped
         }
-    }
-
-    /// Gives up the load because of `cause`, and waits for the program to exit.
-    ///
-    /// The program keeps running, and its hub client downloads the remaining files.
-    pub(super) async fn fall_back_to_client(self, cause: &Error) -> LoadEnd {
-        let config = self.config;
-        let has_fallback = !self.command.has_ended();
-        let StoppedLoad { result, command, signals } = self.shut_down(has_fallback).await;
-        if let Err(error) = result {
-            tracing::warn!(
-                event = "shutdown_failed",
-                error = error_chain(&error),
-                "cannot hand the incomplete files over to the hub's client, which will fetch them again"
-            );
-        }
-
-        // Tell the user that the client downloads the model, and why.
-        FirstLine::LeftToClient { cause: &error_chain(cause) }.log(config);
-        let (outcome, need_for_model) = command.wait_for_end(signals).await;
-        LoadEnd::Finished { outcome, is_model_unneeded: need_for_model.is_none() }
     }
 
     /// Saves the IDs of the processes that have read the model, if the load is incomplete and there are new IDs.

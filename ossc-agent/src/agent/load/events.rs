@@ -139,8 +139,6 @@ impl AgentLoop<'_> {
             return self.place_files(&[file]);
         }
 
-        // Release the lock file that made the hub's client library wait for this download.
-        self.unlock(&file);
         self.load.trace.record_file(&file);
         if self.is_complete() {
             // Place all files at the end. Doing so earlier could take seconds per file, because the download keeps the

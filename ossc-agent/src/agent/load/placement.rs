@@ -1,8 +1,7 @@
 //! Moves complete files into the cache of a model hub's client library.
 //!
 //! A program such as vLLM gets its model through a *hub client*, such as `huggingface_hub`, which looks in its own
-//! cache. The agent downloads the files into a separate model directory. Meanwhile it holds the client's lock file for
-//! each of them, so that the client waits instead of downloading the file again.
+//! cache. The agent downloads the files into a separate model directory. Meanwhile the cache has links to them.
 //!
 //! To *place* a complete file is to give it its name in the client's cache. To *unstage* the file is to remove its name
 //! in the model directory.
@@ -12,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::AgentLoop;
 use ossc_base::error_chain;
-use ossc_load::{Error, IdleTimeouts, Placement};
+use ossc_load::{Error, Placement};
 use ossc_modeldir::File;
 
 /// How long a file keeps its name in the model directory after it has been moved into a hub's cache.
@@ -47,25 +46,6 @@ impl AgentLoop<'_> {
         for file in files.iter().filter(|file| file.is_complete() && !self.evictor.is_evicting(file.id())) {
             warn_if_failed(file, step(&self.load.placement, file));
         }
-    }
-
-    /// Releases the lock of a complete file, so that a hub client that waits for the lock can use the file.
-    pub(super) fn unlock(&mut self, file: &File) {
-        warn_if_failed(file, self.load.placement.unlock(file));
-    }
-
-    /// Prioritizes the files that a hub client waits for.
-    ///
-    /// Returns an error if the load cannot continue. The client should then fetch the remaining files itself.
-    pub(super) fn serve_client(&mut self) -> Option<Error> {
-        if !self.load.placement.holds_locks() {
-            return None;
-        }
-        let newly_awaited_names = self.load.placement.new_demands();
-        self.load.prioritize(&newly_awaited_names);
-
-        // The check fails if a write has failed, or if the load has been idle for longer than these timeouts.
-        self.load.pending.check(&self.load.fetcher, IdleTimeouts::for_client(self.config)).err()
     }
 }
 
