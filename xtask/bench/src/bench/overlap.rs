@@ -30,7 +30,7 @@ const fn row(name: &'static str, way: Way, user: User, is_on_overlay: bool) -> R
     (name, Case { way, user, is_on_overlay })
 }
 
-const GATE: Row = row("`run` as root", Way::Run, User::Root, false);
+const GATE: Row = row("`run --sudo`", Way::Run, User::Root, false);
 const USER: Row = row("`run` as an ordinary user", Way::Run, User::Ordinary, false);
 const USER_ON_OVERLAY: Row = row("`run` as an ordinary user, on overlayfs", Way::Run, User::Ordinary, true);
 const NO_CAPABILITIES: Row =
@@ -45,8 +45,8 @@ const STREAMER: Row =
 const ALL_USERS: &[Row] = &[GATE, USER, USER_ON_OVERLAY, NO_CAPABILITIES, CONTAINER, PRESENT, S5CMD];
 /// A second load follows a first one of its user.
 const ORDERS: &[Row] = &[
-    row("first load, as root", Way::Run, User::Root, false),
-    row("second load, as root", Way::RunAgain, User::Root, false),
+    row("first load, with `--sudo`", Way::Run, User::Root, false),
+    row("second load, with `--sudo`", Way::RunAgain, User::Root, false),
     row("first load, as an ordinary user", Way::Run, User::Ordinary, false),
     row("second load, as an ordinary user", Way::RunAgain, User::Ordinary, false),
 ];

@@ -274,8 +274,9 @@ impl Host {
                 Engine::Llama => "--from URL --model-dir MODEL",
                 Engine::Transformers => "--from URL --model-dir MODEL --ld-preload on",
             };
+            let sudo = if case.user == User::Root { "--sudo" } else { "" };
             line = format!(
-                "ossc-agent run --no-warm --log-format json --log-level info --state-dir STATE {options} {line}"
+                "ossc-agent run {sudo} --no-warm --log-format json --log-level info --state-dir STATE {options} {line}"
             );
         }
         let (script, state) = (self.path().join("answer.py"), self.state_dir(case.user));
