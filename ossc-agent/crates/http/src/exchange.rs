@@ -23,7 +23,7 @@ use hyper::header::{
     ACCEPT_ENCODING, CONNECTION, HOST, HeaderMap, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT,
 };
 use hyper::http::response::Parts;
-use hyper::{Method, Request as HttpRequest, Version};
+use hyper::{Method, Request as HttpRequest, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use zeroize::Zeroizing;
@@ -33,7 +33,7 @@ use super::dial::{Dialer, Stream};
 use super::proxy::Proxy;
 use super::request_observer::{ObservedRequest, RequestInfo};
 use super::{AGENT, with_timeout};
-use ossc_base::{ByteSize, Nic, lock};
+use ossc_base::{ByteSize, Nic, error_chain, lock};
 use ossc_sys::socket::Remote;
 
 /// Headers that carry the request id of OSS, S3, moto, COS, TOS, OBS, Google Cloud Storage and Azure.
@@ -50,6 +50,12 @@ pub const REQUEST_ID_HEADERS: [&str; 8] = [
 
 /// How long to wait for a response before the first hedge. The delay doubles for each further hedge.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The advice for an `http://` endpoint whose server may expect TLS.
+const USE_HTTPS: &str = "if the server uses TLS, write https:// before its name in the endpoint";
+
+/// Parts of the pages with which Go's servers (such as MinIO), nginx and Apache answer plain HTTP on a port for TLS.
+const TLS_PORT_PAGES: [&str; 3] = ["to an HTTPS server", "to HTTPS port", "to an SSL-enabled server"];
 
 /// A request to send.
 pub struct Request<'a> {
@@ -201,7 +207,8 @@ impl Exchange<'_> {
         }
 
         let stream = self.dialer.dial(to, self.request.hub, self.source, Some(&self.tried)).await?;
-        self.send(stream, observed).await
+        let received = self.send(stream, observed).await;
+        if to.tls { received } else { suspect_tls(received) }
     }
 
     /// Sends the request to another address after `delay`, and to further addresses later. The future completes only
@@ -261,6 +268,23 @@ impl Exchange<'_> {
             self.dialer.keep(self.request.authority, self.source, stream);
         }
         Ok(Received { head, body, address })
+    }
+}
+
+/// Adds advice to the result of a plain request on a new connection, if the server acts like one that expects TLS.
+fn suspect_tls(result: io::Result<Received>) -> io::Result<Received> {
+    match result {
+        Ok(received) if received.head.status == StatusCode::BAD_REQUEST => {
+            let page = String::from_utf8_lossy(&received.body);
+            if TLS_PORT_PAGES.iter().any(|words| page.contains(words)) {
+                return Err(io::Error::other(format!("the server refuses plain HTTP; hint: {USE_HTTPS}")));
+            }
+            Ok(received)
+        }
+        Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
+            Err(io::Error::new(error.kind(), format!("{}; hint: {USE_HTTPS}", error_chain(&error))))
+        }
+        other => other,
     }
 }
 
@@ -364,8 +388,50 @@ fn missing_response(error: hyper::Error) -> io::Error {
     if !error.is_parse() {
         return io::Error::new(io::ErrorKind::ConnectionAborted, error);
     }
-    io::Error::other(
-        "the response is not HTTP; hint: if the server uses TLS, write https:// before its name in the \
-         endpoint",
-    )
+    io::Error::other(format!("the response is not HTTP; hint: {USE_HTTPS}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+    use crate::request_observer::Operation;
+
+    /// The error of a request to a server that sends `answer` and hangs up.
+    async fn error_of(scheme: &str, answer: &[u8]) -> String {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let authority = &Authority::parse(&format!("{scheme}://{}", listener.local_addr().unwrap())).unwrap();
+        let server = async {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.read_buf(&mut Vec::with_capacity(8 << 10)).await.unwrap();
+            socket.write_all(answer).await.unwrap();
+        };
+
+        let dialer = Dialer::new(Some(crate::tls::client_config(None).unwrap()), Vec::new(), Arc::default());
+        let info = RequestInfo::control(Operation::Probe, "/", 1);
+        let body = Bytes::new();
+        let request =
+            Request { method: Method::PUT, authority, hub: None, target: "/", headers: &[], body, info };
+        let limits = Limits { timeout: Duration::from_secs(60), max_body_bytes: 1 << 10 };
+        let (response, ()) = tokio::join!(send(&dialer, request, limits), server);
+        error_chain(&response.err().unwrap())
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_with_the_wrong_scheme_gets_the_right_one_as_advice() {
+        let page = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+        for (scheme, answer, advice) in [
+            ("http", &page[..], "write https://"),
+            ("http", b"\x15\x03\x03", "write https://"),
+            ("http", b"", "write https://"),
+            ("https", b"HTTP/1.1 400 Bad Request\r\n\r\n", "write http://"),
+            ("https", b"", "write http://"),
+        ] {
+            let error = error_of(scheme, answer).await;
+            assert!(error.contains(advice), "{scheme}, {answer:?}: {error}");
+        }
+    }
 }

@@ -34,4 +34,4 @@ pub use self::future::with_timeout;
 pub use self::piece_buffer::PieceBuffer;
 pub use self::proxy::AGENT;
 pub use self::stream::MaybeTlsStream;
-pub use self::tls_stream::TlsStream;
+pub use self::tls_stream::{TlsFailure, TlsStream};

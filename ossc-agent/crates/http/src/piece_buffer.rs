@@ -71,8 +71,8 @@ impl PieceBuffer {
     /// If the connection fails.
     pub async fn receive(&mut self, stream: &mut Stream, wanted: usize) -> io::Result<usize> {
         // The first bytes of the body arrived with the response's headers, so `end` may lie inside a page. End the
-        // next read at a page boundary, so that the kernel copies all later bytes to aligned addresses. The TLS stream
-        // aligns its reads itself.
+        // next read at a page boundary, so that the kernel copies all later bytes to aligned addresses. With TLS, the
+        // kernel does not copy into this buffer.
         let to_page_end = self.end.next_multiple_of(ALIGNMENT) - self.end;
         let must_align = to_page_end > 0 && stream.is_plain();
         let wanted = if must_align { wanted.min(to_page_end) } else { wanted };

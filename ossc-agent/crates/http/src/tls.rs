@@ -11,11 +11,14 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::pki_types::pem::PemObject as _;
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
+use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
+use crate::TlsFailure;
 use ossc_base::text;
 use ossc_sys::small_file;
 
@@ -44,6 +47,31 @@ pub enum TlsError {
     Setup(#[source] rustls::Error),
 }
 
+/// The algorithms of rustls, with the cheapest first.
+#[must_use]
+pub fn provider() -> CryptoProvider {
+    let mut provider = aws_lc_rs::default_provider();
+
+    // Many servers follow the client's order. AES-128 has 10 rounds for each block, where AES-256 has 14.
+    let aes_128 = [
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
+    provider.cipher_suites.sort_by_key(|suite| !aes_128.contains(suite));
+    provider.kx_groups.sort_by_key(|group| group.name() == kx_group::SECP384R1.name());
+    provider
+}
+
+/// Says why a PEM file cannot be read. The error's own text quotes the file, which may hold a private key.
+#[must_use]
+pub fn pem_problem(error: pem::Error) -> &'static str {
+    match error {
+        pem::Error::NoItemsFound => "the file has no PEM section of the expected kind",
+        _ => "the file is not valid PEM; hint: check that it is whole, and has kept its line breaks",
+    }
+}
+
 /// Builds the client's TLS configuration. Reads the trust stores from disk.
 pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
@@ -67,7 +95,7 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
         return Err(TlsError::NoRoots);
     }
 
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = Arc::new(provider());
     let chains = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
     // `build` fails only without roots or with an invalid revocation list, and no such list is passed.
     let verifier = Verifier { chains: chains.map_err(|_| TlsError::NoRoots)?, trusted };
@@ -80,8 +108,6 @@ pub fn client_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, TlsErr
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN_HTTP_1_1.to_vec()];
-    // `TlsStream` takes over the keys after the handshake.
-    config.enable_secret_extraction = true;
     Ok(Arc::new(config))
 }
 
@@ -95,14 +121,16 @@ fn add_ca_file(roots: &mut RootCertStore, path: &Path) -> io::Result<Vec<Certifi
     } else {
         CertificateDer::pem_slice_iter(&text::to_utf_8(&bytes))
             .collect::<Result<_, _>>()
-            .map_err(io::Error::other)?
+            .map_err(|error| io::Error::other(pem_problem(error)))?
     };
     if certificates.is_empty() {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the file has no PEM certificate"));
     }
 
     for certificate in &certificates {
-        roots.add(certificate.clone()).map_err(io::Error::other)?;
+        roots
+            .add(certificate.clone())
+            .map_err(|error| io::Error::other(TlsFailure(error).cause_in_words()))?;
     }
     Ok(certificates)
 }
@@ -184,6 +212,16 @@ mod tests {
             add_ca_file(&mut roots, &path).unwrap();
             assert_eq!(roots.len(), 1);
         }
+    }
+
+    #[test]
+    fn a_key_that_has_lost_its_line_breaks_is_not_quoted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, rcgen::KeyPair::generate().unwrap().serialize_pem().replace('\n', " "))
+            .unwrap();
+
+        let error = add_ca_file(&mut RootCertStore::empty(), file.path()).unwrap_err();
+        assert_eq!(ossc_base::hint::problem(&error.to_string()), "the file is not valid PEM");
     }
 
     #[test]

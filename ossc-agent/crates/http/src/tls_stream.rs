@@ -1,314 +1,140 @@
-//! A TLS stream for bulk data, which decrypts in the caller's buffer.
+//! A TLS connection of rustls, which can also be read without waiting.
 //!
-//! ossc downloads a model over many connections, from object stores and from other nodes. Copying each byte after its
-//! decryption would cost CPU time, and a large receive buffer for each connection would waste memory. So one system
-//! call receives many TLS records straight into the caller's buffer. They are decrypted there, and their data ends up
-//! at the start of that buffer.
-//!
-//! Only if the caller's buffer has no room for a whole record does the stream borrow a buffer from its thread's pool.
-//! While a connection waits, it keeps only the beginning of an incomplete record, and the data that did not fit into
-//! the caller's buffer.
-//!
-//! This file moves the bytes. The protocol is in these modules:
-//!
-//! - [`handshake`] lets rustls verify the other end and agree on keys.
-//! - [`session`] handles the records that follow, and [`cipher`] encrypts and decrypts them with ring.
+//! tokio-rustls does all the work of the protocol. This file adds what the receiver of a large body needs: a read that
+//! takes whatever has arrived, and the socket below TLS, on which [`Stream`](crate::Stream) waits for the next piece.
+//! [`socket`] keeps the system calls few, and [`failure`] puts the errors of rustls into words.
 
-use std::os::fd::AsRawFd as _;
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::{fmt, io};
+use std::task::{Context, Poll, Waker};
 
-use bytes::{Buf as _, BytesMut};
-use nix::sys::socket::{MsgFlags, recv};
-use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::server::UnbufferedServerConnection;
-use rustls::{ClientConfig, ServerConfig};
-use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
+use rustls::{ClientConfig, CommonState, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use self::error::{invalid_data, unexpected_end};
-use self::handshake::{Endpoint, Established};
-use self::record::{Header, MAX_RECORD_BYTES};
-use self::session::Session;
-use super::buffer_pool::{PooledBuffer, SMALL_BYTES};
+pub use self::failure::TlsFailure;
+use self::failure::explain;
+use self::socket::{BufferedSocket, ReadMode};
 
-mod cipher;
-mod error;
-mod handshake;
-mod record;
-mod session;
+mod failure;
+mod socket;
 #[cfg(test)]
 mod tests;
 
-/// Maximum number of bytes to receive with one system call. This amount stays in the CPU cache until it is decrypted.
-const MAX_RECEIVED_BYTES: usize = 256 << 10;
-/// Number of system calls after which a read returns the data that it has. Records may carry very little data, and a
-/// fast sender of such records must not keep the thread from its timeouts and its other connections.
-const MAX_SYSTEM_CALLS: u32 = 16;
-/// Maximum number of bytes to encrypt at once.
-const MAX_ENCRYPTED_BYTES: usize = 64 << 10;
-/// Size of a line of the CPU cache. The kernel copies faster to an address that is a multiple of it.
-const CACHE_LINE_BYTES: usize = 64;
-/// Smallest buffer in which records are received. It holds an incomplete record, the gap that aligns the bytes after
-/// it, and a further record.
-const MIN_BUFFER_BYTES: usize = 2 * MAX_RECORD_BYTES + CACHE_LINE_BYTES;
-const _: () = assert!(2 * MIN_BUFFER_BYTES <= SMALL_BYTES);
+/// Upper bound of the bytes that rustls has taken from the socket and not returned yet. It takes more only when it has
+/// nothing left to return, and its buffer has 18 KiB (`DeframerVecBuffer::prepare_read`).
+pub(crate) const MAX_HELD_BYTES: usize = 20 << 10;
 
-/// An open TLS connection.
-pub struct TlsStream {
-    socket: TcpStream,
-    records: Records,
-    peer_certificates: Vec<CertificateDer<'static>>,
-}
-
-/// The TLS session, and the bytes that are buffered between the socket and the reader.
-struct Records {
-    session: Session,
-    /// The start of a record that has not arrived completely.
-    partial_record: Vec<u8>,
-    /// Decrypted bytes that did not fit into the reader's buffer.
-    leftover: BytesMut,
-}
+/// An open TLS connection. An error of the protocol contains a [`TlsFailure`].
+#[derive(Debug)]
+pub struct TlsStream(tokio_rustls::TlsStream<BufferedSocket>);
 
 impl TlsStream {
-    /// Connects to the server `name`, whose certificate must be valid. `config` must have
-    /// [`ClientConfig::enable_secret_extraction`] set.
+    /// Connects to the server `name`.
     ///
     /// # Errors
-    /// If the handshake fails. An error of the protocol contains a [`rustls::Error`].
+    /// If the handshake fails.
     pub async fn connect(
         config: Arc<ClientConfig>,
         name: ServerName<'static>,
         socket: TcpStream,
     ) -> io::Result<Self> {
-        let connection = UnbufferedClientConnection::new(config, name).map_err(invalid_data)?;
-        Self::open(Endpoint::Client(connection), socket).await
+        let handshake = TlsConnector::from(config).connect(name, BufferedSocket::new(socket));
+        Ok(Self(handshake.await.map_err(explain)?.into()))
     }
 
-    /// Accepts a connection. `config` must have [`ServerConfig::enable_secret_extraction`] set.
+    /// Accepts a connection.
     ///
     /// # Errors
-    /// As [`Self::connect`].
+    /// If the handshake fails.
     pub async fn accept(config: Arc<ServerConfig>, socket: TcpStream) -> io::Result<Self> {
-        let connection = UnbufferedServerConnection::new(config).map_err(invalid_data)?;
-        Self::open(Endpoint::Server(connection), socket).await
-    }
-
-    async fn open(endpoint: Endpoint, mut socket: TcpStream) -> io::Result<Self> {
-        let Established { session, peer_certificates, mut received } =
-            handshake::perform(endpoint, &mut socket).await?;
-        let mut records = Records { session, partial_record: Vec::new(), leftover: BytesMut::new() };
-
-        // The first data may have arrived together with the end of the handshake.
-        let data_bytes = records.decrypt(&socket, &mut received, 0)?;
-        records.leftover.extend_from_slice(&received[..data_bytes]);
-
-        Ok(Self { socket, records, peer_certificates })
+        let handshake = TlsAcceptor::from(config).accept(BufferedSocket::new(socket));
+        Ok(Self(handshake.await.map_err(explain)?.into()))
     }
 
     /// The certificate chain that the other end presented. The first certificate is that of the other end itself,
     /// which has proved that it holds the key.
     #[must_use]
     pub fn peer_certificates(&self) -> &[CertificateDer<'static>] {
-        &self.peer_certificates
-    }
-
-    /// Registers the socket with the Tokio runtime of the current thread, so that this thread can use the stream.
-    pub(crate) fn reattach(self) -> io::Result<Self> {
-        Ok(Self { socket: TcpStream::from_std(self.socket.into_std()?)?, ..self })
+        self.session().peer_certificates().unwrap_or_default()
     }
 
     /// The TCP connection below TLS.
     pub fn socket(&self) -> &TcpStream {
-        &self.socket
+        self.0.get_ref().0.tcp()
     }
 
-    /// Number of bytes that have arrived and are no longer in the socket.
-    pub fn buffered(&self) -> usize {
-        self.records.leftover.len() + self.records.partial_record.len()
+    /// Registers the socket with the Tokio runtime of the current thread, so that this thread can use the stream.
+    pub(crate) fn reattach(mut self) -> io::Result<Self> {
+        self.socket_mut().reattach()?;
+        Ok(self)
+    }
+
+    /// Lower bound of the bytes that have arrived and are no longer in the kernel. rustls may hold up to
+    /// [`MAX_HELD_BYTES`] more.
+    pub(crate) fn buffered(&self) -> usize {
+        let has_decrypted_bytes = !self.session().wants_read();
+        self.0.get_ref().0.buffered() + usize::from(has_decrypted_bytes)
     }
 
     /// Receives the available bytes without waiting. Returns `WouldBlock` if there are none, and 0 at the end.
-    ///
-    /// All of `room` may be overwritten, also after an error. Only the bytes that the result counts are authenticated,
-    /// so `room` must not be memory that others can see, such as a mapping of a model's file.
     pub(crate) fn try_receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        self.records.receive(&self.socket, room)
-    }
+        // Read ahead only as far as rustls is sure to follow, so that the socket's buffer is free again afterwards.
+        let ahead_bytes = room.len().saturating_sub(MAX_HELD_BYTES);
+        let mode = ReadMode::Immediate { ahead_bytes };
 
-    /// Sends all encrypted records.
-    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let outgoing = &mut self.records.session.outgoing;
-        while !outgoing.is_empty() {
-            let sent = ready!(Pin::new(&mut self.socket).poll_write(cx, outgoing))?;
-            outgoing.advance(sent);
+        let mut room = ReadBuf::new(room);
+        match self.poll_read_in(mode, &mut Context::from_waker(Waker::noop()), &mut room) {
+            Poll::Ready(result) => result.map(|()| room.filled().len()),
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
         }
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl Records {
-    /// Receives and decrypts until `room` is full or the socket is drained. Returns the length of the data in `room`.
-    fn receive(&mut self, socket: &TcpStream, room: &mut [u8]) -> io::Result<usize> {
-        self.session.check().map_err(invalid_data)?;
-
-        let mut filled = self.leftover.len().min(room.len());
-        self.leftover.copy_to_slice(&mut room[..filled]);
-
-        let mut system_calls = 0;
-        while filled < room.len() && !self.session.has_received_close() {
-            if filled > 0 && system_calls >= MAX_SYSTEM_CALLS {
-                break;
-            }
-            system_calls += 1;
-
-            let free = &mut room[filled..];
-            let received = if free.len() >= MIN_BUFFER_BYTES {
-                self.receive_records(socket, free, MAX_RECEIVED_BYTES)
-            } else {
-                self.receive_and_copy(socket, free)
-            };
-
-            match received {
-                Ok(data_bytes) => filled += data_bytes,
-                // Return the data that is in `room`, which may be a whole response. The next call reports the empty
-                // socket, the end of the connection, or the failure of the session.
-                Err(_) if filled > 0 => break,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(filled)
     }
 
-    /// Like [`Self::receive`], for a buffer that may be uninitialized.
-    fn read(&mut self, socket: &TcpStream, buffer: &mut ReadBuf<'_>) -> io::Result<()> {
-        // The buffer may have to be zeroed first, so use no more of it than one system call fills.
-        let room = buffer.initialize_unfilled_to(buffer.remaining().min(MAX_RECEIVED_BYTES));
-        let count = self.receive(socket, room)?;
-        buffer.advance(count);
-        Ok(())
-    }
-
-    /// Fills a `room` that may be too small for a record, through a borrowed buffer.
-    fn receive_and_copy(&mut self, socket: &TcpStream, room: &mut [u8]) -> io::Result<usize> {
-        // Receive little more than the reader wants, because all that is left over has to be copied again.
-        let max_bytes = match Header::parse(&self.partial_record).map_err(invalid_data)? {
-            Some(header) => header.record_bytes().max(room.len()) - self.partial_record.len(),
-            None => MAX_RECORD_BYTES.max(room.len()),
-        };
-
-        let mut buffer = PooledBuffer::acquire(SMALL_BYTES);
-        let data_bytes = self.receive_records(socket, &mut buffer, max_bytes)?;
-
-        let (fitting, leftover) = buffer[..data_bytes].split_at(data_bytes.min(room.len()));
-        room[..fitting.len()].copy_from_slice(fitting);
-        self.leftover.extend_from_slice(leftover);
-        Ok(fitting.len())
-    }
-
-    /// Receives at most `max_bytes` with one system call, and decrypts the records that are then complete.
-    ///
-    /// Returns the length of their data, which is at the start of `buffer`. The length may be 0. `buffer` must have at
-    /// least [`MIN_BUFFER_BYTES`].
-    fn receive_records(
+    fn poll_read_in(
         &mut self,
-        socket: &TcpStream,
-        buffer: &mut [u8],
-        max_bytes: usize,
-    ) -> io::Result<usize> {
-        // Before the decryption, the layout of `buffer` is:
-        //
-        //   0     records_start      received_start
-        //   | gap | `partial_record` | newly received bytes |
-        //
-        // The gap aligns `received_start` with a cache line.
-        let unaligned = buffer.as_ptr().addr() + self.partial_record.len();
-        let records_start = unaligned.next_multiple_of(CACHE_LINE_BYTES) - unaligned;
-        let received_start = records_start + self.partial_record.len();
-        let free_end = buffer.len().min(received_start + max_bytes);
+        mode: ReadMode,
+        cx: &mut Context<'_>,
+        room: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.socket_mut().set_mode(mode);
+        let read = Pin::new(&mut self.0).poll_read(cx, room);
 
-        let received =
-            recv(socket.as_raw_fd(), &mut buffer[received_start..free_end], MsgFlags::MSG_DONTWAIT)?;
-        if received == 0 {
-            return Err(unexpected_end());
+        // rustls may have queued an answer that the other end waits for, such as the refusal of a renegotiation.
+        // tokio-rustls would send it only with the next request. If sending fails, so does the next read.
+        if read.is_pending() && self.session().wants_write() {
+            drop(Pin::new(&mut self.0).poll_flush(cx));
         }
-
-        buffer[records_start..received_start].copy_from_slice(&self.partial_record);
-        self.decrypt(socket, &mut buffer[..received_start + received], records_start)
+        read.map_err(explain)
     }
 
-    /// Decrypts the records in `buffer[records_start..]`, and keeps the last one if it is incomplete. Returns the length
-    /// of the data, which is at the start of `buffer`.
-    fn decrypt(&mut self, socket: &TcpStream, buffer: &mut [u8], records_start: usize) -> io::Result<usize> {
-        let decrypted = match self.session.decrypt(buffer, records_start) {
-            Ok(decrypted) => decrypted,
-            Err(error) => {
-                // Try to send the alert that tells the other end what went wrong. A failure to send it does not
-                // matter, because the connection has failed anyway.
-                socket.try_write(&self.session.outgoing.split()).ok();
-                return Err(invalid_data(error));
-            }
-        };
-
-        self.partial_record.clear();
-        if !self.session.has_received_close() {
-            self.partial_record.extend_from_slice(&buffer[decrypted.unused_start..]);
-        }
-        Ok(decrypted.data_bytes)
+    fn session(&self) -> &CommonState {
+        self.0.get_ref().1
     }
-}
 
-impl fmt::Debug for TlsStream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsStream").field("socket", &self.socket).finish_non_exhaustive()
+    fn socket_mut(&mut self) -> &mut BufferedSocket {
+        self.0.get_mut().0
     }
 }
 
 impl AsyncRead for TlsStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, records, .. } = self.get_mut();
-
-        // Do not wait for the socket if decrypted bytes are left over, or if the session has ended.
-        let has_ended = records.session.has_received_close() || records.session.check().is_err();
-        if has_ended || !records.leftover.is_empty() {
-            return Poll::Ready(records.read(socket, buf));
-        }
-
-        loop {
-            ready!(socket.poll_read_ready(cx))?;
-            match socket.try_io(Interest::READABLE, || records.read(socket, buf)) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                outcome => return Poll::Ready(outcome),
-            }
-        }
+        self.get_mut().poll_read_in(ReadMode::Waiting, cx, buf)
     }
 }
 
 impl AsyncWrite for TlsStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_send(cx))?;
-
-        let bytes = &buf[..buf.len().min(MAX_ENCRYPTED_BYTES)];
-        self.records.session.encrypt(bytes).map_err(invalid_data)?;
-
-        // The bytes count as written once they are encrypted, even if the socket is not ready for them.
-        match self.poll_send(cx) {
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            _ => Poll::Ready(Ok(bytes.len())),
-        }
+        Pin::new(&mut self.0).poll_write(cx, buf)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_send(cx)
+        Pin::new(&mut self.0).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // This method may be polled several times, but only the first call queues the alert.
-        self.records.session.close();
-        ready!(self.poll_send(cx))?;
-        Pin::new(&mut self.socket).poll_shutdown(cx)
+        Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }

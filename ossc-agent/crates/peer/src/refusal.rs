@@ -79,7 +79,7 @@ impl Refusal {
         let inner = error.get_ref()?;
         // TLS errors about certificates, and alerts from the other end, count as refusals. Any other error counts only
         // if it wraps a `Refusal`.
-        match inner.downcast_ref::<rustls::Error>() {
+        match inner.downcast_ref::<ossc_http::TlsFailure>().map(|failure| &failure.0) {
             Some(
                 error @ (rustls::Error::InvalidCertificate(_)
                 | rustls::Error::AlertReceived(_)

@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::stream::MaybeTlsStream;
+use crate::tls_stream::MAX_HELD_BYTES;
 use ossc_base::TcpSample;
 use ossc_sys::socket::{Remote, TcpSampler};
 
@@ -114,7 +115,8 @@ impl Stream {
     async fn wait_for_piece(&mut self, bytes: usize) -> io::Result<()> {
         // With TLS, an earlier read may have taken more bytes from the kernel than were wanted. Do not wait for those
         // bytes again.
-        let bytes = bytes.saturating_sub(self.buffered());
+        let held_by_rustls = if self.is_plain() { 0 } else { MAX_HELD_BYTES };
+        let bytes = bytes.saturating_sub(self.buffered() + held_by_rustls);
         if self.unread_bytes >= bytes {
             return Ok(());
         }
@@ -139,12 +141,12 @@ impl Stream {
         wait_low_watermark(socket, low_watermark).await
     }
 
-    /// Number of bytes that have arrived and were not returned yet.
+    /// Number of bytes that have arrived and were not returned yet. With TLS, it is an estimate.
     pub fn unread_bytes(&self) -> usize {
         self.buffered() + ossc_sys::socket::readable_bytes(self.io.socket()).unwrap_or(0)
     }
 
-    /// Number of bytes that were read from the kernel's buffer and not returned yet.
+    /// Lower bound of the bytes that were read from the kernel's buffer and not returned yet.
     fn buffered(&self) -> usize {
         let buffered_by_tls = match &self.io {
             MaybeTlsStream::Plain(_) => 0,
@@ -184,9 +186,6 @@ impl Stream {
     }
 
     /// Receives the available bytes, and waits only if there are none. Returns 0 at the end of the stream.
-    ///
-    /// With TLS, all of `room` may be overwritten with bytes that are not authenticated. So `room` must not be memory
-    /// that others can see, such as a mapping of a model's file.
     pub async fn receive(&mut self, room: &mut [u8]) -> io::Result<usize> {
         if !self.received.is_empty() {
             let count = self.received.len().min(room.len());

@@ -210,12 +210,8 @@ fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs
         .with_protocol_versions(&versions)
         .and_then(|client| client.with_root_certificates(roots).with_client_auth_cert(chain, key));
 
-    let mut client = client.map_err(Error::certificate(&files.certificate))?;
-    let mut server = server.map_err(Error::certificate(&files.certificate))?;
-
-    // `TlsStream` takes over the keys after the handshake.
-    client.enable_secret_extraction = true;
-    server.enable_secret_extraction = true;
+    let client = client.map_err(Error::certificate(&files.certificate))?;
+    let server = server.map_err(Error::certificate(&files.certificate))?;
     Ok(Configs { client: Arc::new(client), server: Arc::new(server) })
 }
 
