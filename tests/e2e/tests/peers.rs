@@ -351,18 +351,18 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 }";
 
 #[test]
-fn clocks_apart_are_named() -> anyhow::Result<()> {
+fn nodes_with_a_key_share_although_their_clocks_are_apart() -> anyhow::Result<()> {
     let files = Scratch::directory()?;
     let key = write_key(&files, "key", "a key of more than sixteen bytes")?;
     let (source, library) = (files.path().join("clock.c"), files.path().join("clock.so"));
     std::fs::write(&source, LATE_CLOCK)?;
     run(Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]))?;
-    let cluster = Cluster::new(2, origin_config(), shards(2, 16 * MIB))?;
-    let outputs = load_everywhere(&cluster, |node| {
+    let cluster = Cluster::new(2, origin_config(), shards(2, 48 * MIB))?;
+    load_everywhere(&cluster, |node| {
         let agent = cluster.agent_with_peers(node).option("--peers-psk-file", &key);
         if node == 1 { agent.env("LD_PRELOAD", &library) } else { agent }
     })?;
-    check_refusal(&outputs, "clocks of the nodes are 1")
+    check_sent(&cluster, 150)
 }
 
 #[test]

@@ -1,9 +1,8 @@
-//! Fuzz targets for the parsers of data from peers. They cover heads, `have` replies, checksums, signatures, gossip
+//! Fuzz targets for the parsers of data from peers. They cover heads, `have` replies, checksums, gossip
 //! and manifests. Even an authenticated peer may run another version, or lie.
 
 use std::time::{Instant, SystemTime};
 
-use super::auth::psk;
 use super::cluster_state::Settings;
 use super::id::ObjectId;
 use super::manifest::Manifest;
@@ -63,7 +62,6 @@ fn message(bytes: &[u8]) {
         text.lines().for_each(|line| {
             smart_ban::digest(line);
         });
-        psk::parse(text);
         if let Ok(name) = text.parse::<Name>() {
             assert_eq!(name.as_str(), text);
         }

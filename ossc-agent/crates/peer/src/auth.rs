@@ -1,15 +1,17 @@
-//! Authenticates the nodes that exchange blocks of a model.
+//! Authenticates the nodes that exchange blocks, and encrypts their traffic.
 //!
-//! Nodes that load the same model form a *cluster*, and fetch blocks from each other. Without authentication, any host
-//! that reaches a node's port could download the model. So all connections and requests go through [`Auth`], in one of
-//! three modes:
+//! Otherwise any host that reaches a node's port, or listens on the network, could read the model. So each connection
+//! between nodes goes through [`Auth`], and is TLS 1.3 in which both ends prove who they are:
 //!
-//! - Mutual TLS with the cluster's own certificate authority (module `tls`).
-//! - A pre-shared key (module `psk`). The key signs each request and reply, but the connection is not encrypted.
-//! - No authentication, if the user explicitly turns it off.
+//! - with [`certificates`] of the cluster's own authority, or
+//! - with an [`identity`] that they derive from a shared key.
+//!
+//! Only `--insecure-peers` turns that off.
 
-pub(super) mod psk;
-mod tls;
+mod certificates;
+mod handshake;
+mod identity;
+mod psk;
 
 use std::io;
 use std::time::Duration;
@@ -23,9 +25,10 @@ use super::protocol::RequestHead;
 use super::refusal::Refusal;
 use ossc_http::MaybeTlsStream as Stream;
 
+use certificates::Certificates;
+pub(super) use certificates::{cluster_name, node_name};
+use handshake::Handshakes;
 use psk::PreSharedKey;
-use tls::Certificates;
-pub(super) use tls::{cluster_name, node_name};
 
 /// How often to check the certificate files for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,9 +38,9 @@ pub(super) enum Auth {
     /// Every host that reaches the port is accepted.
     Insecure,
     /// Peers need a certificate of the cluster's authority.
-    Tls(Box<Certificates>),
+    Certificates(Box<Certificates>),
     /// Peers need the shared key of the cluster.
-    Psk(PreSharedKey),
+    Key(Handshakes),
 }
 
 /// Reads the key that the nodes share, if they are configured to use a shared key.
@@ -52,38 +55,42 @@ pub(super) fn shared_key(security: &Security) -> Result<Option<PreSharedKey>, Er
 impl Auth {
     /// Reads the configured keys.
     pub(super) fn new(security: &Security, cluster: &Name, node: &Name) -> Result<Self, Error> {
-        match security {
-            Security::Tls(files) => Ok(Self::Tls(Box::new(Certificates::load(files, cluster, node)?))),
-            _ => match shared_key(security)? {
-                Some(key) => Ok(Self::Psk(key)),
-                None => Ok(Self::Insecure),
-            },
+        if let Security::Tls(files) = security {
+            return Ok(Self::Certificates(Box::new(Certificates::load(files, cluster, node)?)));
+        }
+        match shared_key(security)? {
+            Some(key) => identity::handshakes(&key).map(Self::Key).map_err(Error::Identity),
+            None => Ok(Self::Insecure),
         }
     }
 
-    /// Performs the TLS handshake on an outgoing connection, if TLS is in use.
-    pub(super) async fn connect(&self, stream: TcpStream) -> io::Result<Stream> {
-        match self {
-            Self::Insecure | Self::Psk(_) => Ok(Stream::Plain(stream)),
-            Self::Tls(certificates) => certificates.connect(stream).await,
-        }
+    /// Secures an outgoing connection.
+    pub(super) async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
+        let stream = match self {
+            Self::Insecure => return Ok(Stream::Plain(socket)),
+            Self::Certificates(certificates) => certificates.connect(socket).await?,
+            Self::Key(handshakes) => handshakes.connect(certificates::DOMAIN, socket).await?,
+        };
+        Ok(Stream::Tls(Box::new(stream)))
     }
 
-    /// Performs the TLS handshake on an incoming connection, if TLS is in use.
-    pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        match self {
-            Self::Insecure | Self::Psk(_) => Ok(Stream::Plain(stream)),
-            Self::Tls(certificates) => certificates.accept(stream).await,
-        }
+    /// Secures an incoming connection.
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Stream> {
+        let stream = match self {
+            Self::Insecure => return Ok(Stream::Plain(socket)),
+            Self::Certificates(certificates) => certificates.accept(socket).await?,
+            Self::Key(handshakes) => handshakes.accept(socket).await?,
+        };
+        Ok(Stream::Tls(Box::new(stream)))
     }
 
     /// Whether the other end of a connection is the node that it claims to be. Only a certificate can prove a name,
-    /// so without TLS every claim is accepted.
+    /// so without certificates every claim is accepted.
     pub(super) fn is_node(&self, stream: &Stream, node: &Name) -> bool {
         match (self, stream) {
-            (Self::Insecure | Self::Psk(_), _) => true,
-            (Self::Tls(certificates), Stream::Tls(stream)) => certificates.is_node(stream, node),
-            (Self::Tls(_), Stream::Plain(_)) => false,
+            (Self::Insecure | Self::Key(_), _) => true,
+            (Self::Certificates(certificates), Stream::Tls(stream)) => certificates.is_node(stream, node),
+            (Self::Certificates(_), Stream::Plain(_)) => false,
         }
     }
 
@@ -100,23 +107,12 @@ impl Auth {
         if !self.is_node(stream, &request.from) {
             return Err(Refusal::Certificate);
         }
-        match self {
-            Self::Psk(key) => key.check(request),
-            Self::Insecure | Self::Tls(_) => Ok(()),
-        }
-    }
-
-    /// Key that signs requests and replies, if peers share one.
-    pub(super) fn key(&self) -> Option<&PreSharedKey> {
-        match self {
-            Self::Psk(key) => Some(key),
-            Self::Insecure | Self::Tls(_) => None,
-        }
+        Ok(())
     }
 
     /// Reloads changed certificates until the runtime shuts down.
     pub(super) async fn reload_periodically(&self) {
-        if let Self::Tls(certificates) = self {
+        if let Self::Certificates(certificates) = self {
             loop {
                 tokio::time::sleep(RELOAD_INTERVAL).await;
                 certificates.reload();

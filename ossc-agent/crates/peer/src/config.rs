@@ -102,11 +102,11 @@ pub struct TestHooks {
 /// How peers authenticate each other.
 #[derive(Debug, Clone)]
 pub enum Security {
-    /// No authentication: every host that reaches the port can read the model.
+    /// No authentication and no encryption: every host that reaches the port can read the model.
     Insecure,
     /// Mutual TLS with a private certificate authority.
     Tls(TlsFiles),
-    /// A shared key from this file. The traffic is not encrypted, so the network must be safe from eavesdroppers.
+    /// Mutual TLS with an identity that is derived from the shared key in this file.
     Psk(PathBuf),
     /// Like [`Self::Psk`], but the key is given directly.
     Key(Secret),

@@ -8,8 +8,6 @@
 //! interface and one address of the peer. Each request holds a `PathLease` on its path, and reports success or failure
 //! to that lease.
 //!
-//! If the nodes are configured with a shared key, every request and reply is signed with that key.
-//!
 //! Timeouts are short, because a healthy node on the same network answers at once, and another node can be asked
 //! instead.
 
@@ -142,18 +140,16 @@ impl ConnectionPool {
                 Err(error) => {
                     lease.on_failure();
                     tried.push(lease.path);
-                    failure = error;
+                    failure = Refusal::explain(error);
                     continue;
                 }
             };
 
-            // Sign each attempt separately, because the peer accepts each signature only once, to prevent replays.
-            let (head, signature) = self.head(&request);
+            let head = self.head(&request);
             let timeout = request.wait + RESPONSE_HEAD_TIMEOUT;
             match connection.round_trip(&head, request.body, timeout).await {
                 Ok(reply) => {
-                    let (reply, body) =
-                        self.verify_response(lease, connection, reply, signature.as_deref())?;
+                    let (reply, body) = self.verify_response(lease, connection, reply)?;
                     // Only the answer to a poll (a request for the peer's list of blocks) names the node. That answer
                     // also lists the peer's addresses, so update the paths from it.
                     if reply.node.is_some() {
@@ -166,61 +162,36 @@ impl ConnectionPool {
                 Err(error) if was_idle && error.kind() != io::ErrorKind::TimedOut => {}
                 Err(error) => {
                     lease.on_failure();
-                    return Err(error);
+                    return Err(connection.explain(error));
                 }
             }
         }
     }
 
-    /// Head of a request, and its signature if peers share a key.
-    fn head(&self, request: &OutgoingRequest<'_>) -> (String, Option<String>) {
+    fn head(&self, request: &OutgoingRequest<'_>) -> String {
         let mut headers = protocol::request_headers(&self.cluster, &self.me);
         headers.extend_from_slice(request.headers);
         if !request.body.is_empty() {
             headers.push(("content-length", request.body.len().to_string()));
         }
-
-        let Some(key) = self.auth.key() else {
-            return (protocol::request_head(request.line, &headers), None);
-        };
-
-        if !request.body.is_empty() {
-            headers.push(("x-ossc-body", key.hash_body(request.body)));
-        }
-        let signature = key.sign_request(&protocol::signed_fields(request.line, &headers));
-        headers.push(("x-ossc-proof", signature.clone()));
-        (protocol::request_head(request.line, &headers), Some(signature))
+        protocol::request_head(request.line, &headers)
     }
 
-    /// Checks that a reply comes from the expected peer, and prepares to receive its body. `signature` is the signature
-    /// of the request, which the signature of the reply must cover.
+    /// Checks that a reply comes from the expected peer, and prepares to receive its body.
     fn verify_response(
         self: &Arc<Self>,
         lease: PathLease,
         connection: PeerConnection,
         reply: ResponseHead,
-        signature: Option<&str>,
     ) -> io::Result<(ResponseHead, ResponseBody)> {
         if reply.status == 403 {
             return Err(Refusal::from_header(reply.refused.as_deref()).into());
         }
-        // With TLS, the node name in the reply must match the peer's certificate.
+        // With certificates, the node name in the reply must match the peer's certificate.
         let claims_other_name =
             reply.node.as_ref().is_some_and(|node| !self.auth.is_node(&connection.stream.io, node));
         if claims_other_name {
             return Err(Refusal::Certificate.into());
-        }
-
-        let mut hash = None;
-        if let (Some(key), Some(signature)) = (self.auth.key(), signature) {
-            if !key.is_valid_response(signature, &reply.signed_fields, reply.signature.as_deref()) {
-                return Err(Refusal::Other("the reply has no valid signature").into());
-            }
-            if reply.length > 0 {
-                let expected =
-                    reply.body_hash.clone().ok_or(Refusal::Other("the reply has no hash of its body"))?;
-                hash = Some((key.body_hasher(), expected));
-            }
         }
 
         let mut body = ResponseBody {
@@ -229,7 +200,6 @@ impl ConnectionPool {
             connection: Some(connection),
             remaining: reply.length,
             pieces: PieceBuffer::default(),
-            hash,
         };
         body.release_if_received();
         Ok((reply, body))
@@ -299,6 +269,18 @@ impl PeerConnection {
         last_heard.touch();
         Ok(reply)
     }
+
+    /// Replaces the error of [`Self::round_trip`] with the refusal behind it, if there is one.
+    fn explain(&self, error: io::Error) -> io::Error {
+        // A node that expects TLS answers a plain request with an alert.
+        let is_not_http =
+            error.kind() == io::ErrorKind::InvalidData && !self.stream.received.starts_with(b"HTTP/");
+        if self.stream.is_plain() && is_not_http {
+            Refusal::Encryption.into()
+        } else {
+            Refusal::explain(error)
+        }
+    }
 }
 
 /// Time at which data last arrived from a peer, on any of its connections.
@@ -349,8 +331,6 @@ pub(super) struct ResponseBody {
     /// Number of bytes that were not received yet.
     remaining: u64,
     pieces: PieceBuffer,
-    /// Running hash of the body and its expected value, if peers share a key.
-    hash: Option<(blake3::Hasher, String)>,
 }
 
 impl ResponseBody {
@@ -373,7 +353,6 @@ impl ResponseBody {
             let count = receive.await.inspect_err(|_| self.lease.on_failure())?;
 
             self.remaining = self.remaining.saturating_sub(count as u64);
-            self.add_to_hash(count)?;
             self.release_if_received();
 
             if count < wanted && !may_continue(self.pieces.received().len()) {
@@ -385,9 +364,9 @@ impl ResponseBody {
     /// Whether [`Self::receive_into`] may be used.
     ///
     /// `receive_into` can move bytes from the socket without this process seeing them. That is impossible if the bytes
-    /// must be decrypted (TLS) or hashed.
+    /// must be decrypted.
     pub(super) fn is_plain(&self) -> bool {
-        self.hash.is_none() && self.connection.as_ref().is_some_and(|connection| connection.stream.is_plain())
+        self.connection.as_ref().is_some_and(|connection| connection.stream.is_plain())
     }
 
     /// Moves the next bytes into `sink`, and returns their number: from 1 to `max`, or 0 at the end of the body.
@@ -427,24 +406,6 @@ impl ResponseBody {
 
         last_heard.touch();
         if count == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(count) }
-    }
-
-    /// Adds the `count` bytes that were just received to the body's hash, while they are still in the CPU cache. Fails
-    /// if the body is complete and its hash is wrong.
-    fn add_to_hash(&mut self, count: usize) -> io::Result<()> {
-        let Some((hash, expected)) = &mut self.hash else { return Ok(()) };
-        let received = self.pieces.received();
-        let new_start = received.len().saturating_sub(count);
-        hash.update(received.get(new_start..).unwrap_or_default());
-
-        let is_complete = self.remaining == 0;
-        if is_complete && hash.finalize().to_hex().as_str() != expected.as_str() {
-            self.connection = None;
-            self.pieces = PieceBuffer::default();
-            let why = "the body of the reply does not match its signed hash";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
-        }
-        Ok(())
     }
 
     /// The bytes that [`Self::fill`] received and [`Self::lend`] did not return yet.

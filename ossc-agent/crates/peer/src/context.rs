@@ -65,9 +65,6 @@ pub(super) struct PeerContext {
     /// For each file whose checksum turned out wrong, the blocks from peers that may be the cause. The list for a file
     /// is made only once.
     pub(super) suspects: Mutex<HashMap<FileId, Vec<SuspectBlock>>>,
-    /// Cache of the keyed hashes of blocks that this node has sent. If the nodes share a secret key, such a hash proves
-    /// to the receiver that the block comes from a node with the key.
-    pub(super) hashes: Mutex<HashMap<BlockId, String>>,
     /// A flag that is set once the first poll of each seed has succeeded or failed.
     ///
     /// A seed's usual port may have no node of this job. Its alternate ports are then polled too, before the flag is
@@ -261,33 +258,6 @@ impl PeerContext {
             None => self.me.clone(),
         };
         Some((stored, crc64, fetched_by))
-    }
-
-    /// Keyed hash of a block, if peers share a key. Computed once for each block.
-    pub(super) async fn block_hash(
-        self: &Arc<Self>,
-        file: FileId,
-        block: BlockIndex,
-    ) -> std::io::Result<String> {
-        if let Some(known) = lock(&self.hashes).get(&(file, block)) {
-            return Ok(known.clone());
-        }
-
-        let inner = Arc::clone(self);
-        let compute = move || {
-            let (Some(key), Some(stored)) = (inner.auth.key(), inner.store.file(file)) else {
-                return Err(std::io::Error::from(std::io::ErrorKind::NotFound));
-            };
-            let mut hasher = key.body_hasher();
-            stored.read_block(block, |bytes| {
-                hasher.update(bytes);
-            })?;
-            Ok(hasher.finalize().to_string())
-        };
-        let hash = tokio::task::spawn_blocking(compute).await.map_err(std::io::Error::other)??;
-
-        lock(&self.hashes).insert((file, block), hash.clone());
-        Ok(hash)
     }
 
     /// Headers and body of a `have` reply, which announces this node's blocks to a peer.

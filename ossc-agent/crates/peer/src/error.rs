@@ -40,6 +40,9 @@ pub enum Error {
     /// The shared key in the environment cannot be used.
     #[error("cannot use OSSC_PEERS_KEY")]
     Key(#[source] Cause),
+    /// The TLS library rejects the identity that follows from the shared key.
+    #[error("cannot derive the TLS identity of this node from the shared key")]
+    Identity(#[source] Cause),
     /// The threads of the exchange cannot be started.
     #[error("cannot start the threads that serve peers; hint: check the limits on threads and open files")]
     Runtime(#[source] io::Error),

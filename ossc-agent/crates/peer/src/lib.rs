@@ -242,7 +242,6 @@ impl Peers {
             addresses: Mutex::default(),
             provenance: Mutex::default(),
             suspects: Mutex::default(),
-            hashes: Mutex::default(),
             seeds_polled: OnceLock::new(),
             discovered: OnceLock::new(),
             origin_bytes: AtomicU64::new(0),

@@ -95,12 +95,9 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
         _ => return Ok(Vec::new()),
     };
 
-    // Hash the cluster's name with the shared key, so that all nodes of a job get the same result. The first byte of
-    // the hash selects consecutive ports among the 64 ports above the usual port, wrapping around at the end.
-    let cluster_hash = key.body_hasher().update(config.cluster.as_str().as_bytes()).finalize();
-    let [first_byte, ..] = *cluster_hash.as_bytes();
-    let offsets =
-        (0..ALTERNATE_PORT_COUNT).map(|number| 1 + (u16::from(first_byte) + number) % MAX_PORT_OFFSET);
+    // Take consecutive ports among the 64 above the usual port, wrapping around at the end.
+    let first = u16::from(key.port_seed(&config.cluster));
+    let offsets = (0..ALTERNATE_PORT_COUNT).map(|number| 1 + (first + number) % MAX_PORT_OFFSET);
     Ok(offsets.filter_map(|offset| config.listen.port().checked_add(offset)).collect())
 }
 

@@ -30,6 +30,7 @@ use super::ca::create_file;
 use super::error::Error;
 use crate::error::Cause;
 use ossc_base::{ETag, Layout, Object, text};
+use ossc_http::tls::pem_problem;
 use ossc_sys::small_file;
 
 /// Name of the file with the private key, which stays with the publisher of the model.
@@ -187,7 +188,7 @@ pub fn make_keys(directory: &Path) -> Result<(), Error> {
 
 fn read_private_key(path: &Path) -> Result<Ed25519KeyPair, Cause> {
     let pem = Zeroizing::new(text::to_utf_8(&small_file::read(path, MAX_KEY_BYTES)?).into_owned());
-    let der = PrivatePkcs8KeyDer::from_pem_slice(&pem)?;
+    let der = PrivatePkcs8KeyDer::from_pem_slice(&pem).map_err(pem_problem)?;
     // This variant also accepts a file without the public key (PKCS#8 version 1), such as OpenSSL writes.
     Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der())
         .map_err(|error| format!("the file has no Ed25519 private key: {error}").into())
@@ -195,7 +196,7 @@ fn read_private_key(path: &Path) -> Result<Ed25519KeyPair, Cause> {
 
 fn read_public_key(path: &Path) -> Result<[u8; 32], Cause> {
     let pem = small_file::read(path, MAX_KEY_BYTES)?;
-    let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem))?;
+    let der = SubjectPublicKeyInfoDer::from_pem_slice(&text::to_utf_8(&pem)).map_err(pem_problem)?;
 
     // After the fixed prefix, exactly 32 bytes must remain. Otherwise `as_array` returns `None`.
     let key: Option<&[u8; 32]> = der.strip_prefix(&SPKI).and_then(<[u8]>::as_array);

@@ -65,12 +65,6 @@ pub(super) struct RequestHead {
     pub(super) from: Name,
     pub(super) cluster: Name,
     pub(super) kind: RequestKind,
-    /// Fields that the signature covers.
-    pub(super) signed_fields: Vec<String>,
-    /// Signature of the sender, if peers share a key.
-    pub(super) signature: Option<String>,
-    /// Keyed hash of the body, if peers share a key.
-    pub(super) body_hash: Option<String>,
 }
 
 /// Head of a reply.
@@ -113,11 +107,6 @@ pub(super) struct ResponseHead {
     pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,
-    pub(super) signature: Option<String>,
-    /// Keyed hash of the body, if peers share a key.
-    pub(super) body_hash: Option<String>,
-    /// Fields that the signature covers.
-    pub(super) signed_fields: Vec<String>,
 }
 
 /// Malformed head or body.
@@ -154,19 +143,6 @@ pub(super) fn request_headers(cluster: &Name, from: &Name) -> Headers {
         ("x-ossc-cluster", cluster.to_string()),
         ("x-ossc-node", from.to_string()),
     ]
-}
-
-/// Returns the fields that a signature covers.
-///
-/// The first field is `start`, which is the request line of a request, or the status code of a reply. It is followed by
-/// the header `content-length` and the `x-ossc-` headers, each as `name=value`. The header `x-ossc-proof` is left out,
-/// because it carries the signature itself.
-pub(super) fn signed_fields<N: AsRef<str>, V: Display>(start: &str, headers: &[(N, V)]) -> Vec<String> {
-    let is_covered =
-        |name: &str| name == "content-length" || (name.starts_with("x-ossc-") && name != "x-ossc-proof");
-    let covered = headers.iter().filter(|(name, _)| is_covered(name.as_ref()));
-    let fields = covered.map(|(name, value)| format!("{}={value}", name.as_ref()));
-    std::iter::once(start.to_owned()).chain(fields).collect()
 }
 
 /// Complete head of a request.
@@ -236,15 +212,7 @@ pub(super) fn parse_request(bytes: &[u8]) -> Result<Option<(RequestHead, usize)>
     let from = name("x-ossc-node")?;
     let kind = parse_request_kind(method, path, &fields, &from)?;
 
-    let head = RequestHead {
-        from,
-        cluster,
-        kind,
-        signed_fields: signed_fields(&format!("{method} {path}"), &fields.0),
-        signature: fields.parse("x-ossc-proof")?,
-        body_hash: fields.parse("x-ossc-body")?,
-    };
-    Ok(Some((head, length)))
+    Ok(Some((RequestHead { from, cluster, kind }, length)))
 }
 
 /// Determines which resource a request asks for.
@@ -345,9 +313,6 @@ pub(super) fn parse_response(bytes: &[u8]) -> Result<Option<(ResponseHead, usize
         zone: fields.parse("x-ossc-zone")?,
         origin: fields.text("x-ossc-origin")?.and_then(OriginReport::from_header),
         refused: fields.parse("x-ossc-refused")?,
-        signature: fields.parse("x-ossc-proof")?,
-        body_hash: fields.parse("x-ossc-body")?,
-        signed_fields: signed_fields(&status.to_string(), &fields.0),
     };
     Ok(Some((head, length)))
 }
@@ -498,8 +463,6 @@ mod tests {
         let text = request_head(&line, &headers) + "rest";
         let (request, length) = parse_request(text.as_bytes()).unwrap().unwrap();
         assert_eq!(length, text.len() - 4);
-        assert_eq!(request.signed_fields, signed_fields(&line, &headers));
-        assert_eq!(request.signed_fields.len(), headers.len(), "the line, and all headers but `host`");
         let block_request = BlockRequest {
             from: name("n"),
             object: object(),
@@ -582,7 +545,6 @@ mod tests {
             let (found, _) = parse_response(text.as_bytes()).unwrap().unwrap();
             prop_assert_eq!((found.status, found.length), (status, length));
             prop_assert_eq!((found.crc64, found.queue), (Some(crc64), Some(queue)));
-            prop_assert_eq!(found.signed_fields, signed_fields(&status.to_string(), &headers));
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Explains in the log why two nodes refuse to exchange blocks of a model.
 //!
-//! Nodes that load the same model (*peers*) authenticate each other. If that fails, each node still loads from the
-//! object store, so only the log can tell the operator what is misconfigured. The refusing node therefore sends its
-//! reason in the header `x-ossc-refused`, and both nodes log the reason.
+//! A node that is refused still loads from the store, so only the log can tell the operator what is misconfigured. Both
+//! nodes log the reason. It travels as a TLS alert, or after the handshake in the header `x-ossc-refused`.
 //!
-//! A refusal is not authenticated, so any host could send that header. Its value is used only for the log.
+//! An alert is not authenticated, so any host could send it. The reason is used only for the log.
 
 use std::collections::HashSet;
 use std::io;
@@ -13,8 +12,11 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
+
 use super::id::Name;
 use ossc_base::lock;
+use ossc_http::TlsFailure;
 
 /// Minimum time between two warnings about refused requests. A refused peer keeps sending several requests a second, so
 /// a warning for each request would flood the log.
@@ -30,46 +32,43 @@ pub(super) enum Refusal {
          or --peers-psk-file; separate jobs need no change"
     )]
     Key,
-    /// The clocks differ by this number of seconds.
-    #[error("the clocks of the nodes are {0} s apart; hint: synchronize them")]
-    Clocks(u64),
+    #[error(
+        "one node encrypts its traffic and the other does not; hint: run the same release of ossc on both, \
+         and set --insecure-peers on neither"
+    )]
+    Encryption,
+    #[error("one node has a shared key and the other has certificates; hint: choose the same for both")]
+    Method,
     #[error(
         "the certificate does not prove the name of the node; hint: create one for this node and cluster"
     )]
     Certificate,
-    /// The TLS handshake failed, for this reason.
-    #[error("{0}; hint: both nodes need certificates from the same authority, and correct clocks")]
-    Handshake(rustls::Error),
-    #[error("{0}")]
-    Other(&'static str),
+    /// The TLS handshake failed for another reason.
+    #[error(
+        "{}; hint: both nodes need the same key, or certificates from the same authority and correct clocks",
+        .0.cause_in_words()
+    )]
+    Handshake(TlsFailure),
+    #[error("the peer gave no known reason; hint: see its log")]
+    Unknown,
 }
 
 impl Refusal {
     /// Returns the value of the header `x-ossc-refused` for this reason.
-    pub(super) fn header(&self) -> String {
+    pub(super) fn header(&self) -> &'static str {
         match self {
-            Self::Cluster => "cluster".to_owned(),
-            Self::Key => "key".to_owned(),
-            Self::Clocks(seconds) => format!("clocks {seconds}"),
-            Self::Certificate => "certificate".to_owned(),
-            Self::Handshake(_) | Self::Other(_) => "other".to_owned(),
+            Self::Cluster => "cluster",
+            Self::Certificate => "certificate",
+            _ => "other",
         }
     }
 
     /// Parses the value of the header `x-ossc-refused`, from a peer's reply with status 403.
     pub(super) fn from_header(value: Option<&str>) -> Self {
-        if let Some(seconds) = value.and_then(|value| value.strip_prefix("clocks ")?.parse().ok()) {
-            return Self::Clocks(seconds);
-        }
-
         match value {
             Some("cluster") => Self::Cluster,
-            Some("key") => Self::Key,
             Some("certificate") => Self::Certificate,
-            _ => Self::Other(
-                "the peer gave no reason; hint: check that both nodes have the same cluster name, key or \
-                 authority, and time",
-            ),
+            _ => Self::Unknown,
         }
     }
 
@@ -77,16 +76,25 @@ impl Refusal {
     /// network error.
     pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
         let inner = error.get_ref()?;
-        // TLS errors about certificates, and alerts from the other end, count as refusals. Any other error counts only
-        // if it wraps a `Refusal`.
-        match inner.downcast_ref::<ossc_http::TlsFailure>().map(|failure| &failure.0) {
-            Some(
-                error @ (rustls::Error::InvalidCertificate(_)
-                | rustls::Error::AlertReceived(_)
-                | rustls::Error::NoCertificatesPresented),
-            ) => Some(Self::Handshake(error.clone())),
-            _ => inner.downcast_ref::<Self>().cloned(),
-        }
+        let Some(failure) = inner.downcast_ref::<TlsFailure>() else {
+            return inner.downcast_ref::<Self>().cloned();
+        };
+
+        // Each pair of errors is what the refusing end and the refused end see.
+        Some(match failure.0 {
+            Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
+            | Error::AlertReceived(AlertDescription::AccessDenied) => Self::Key,
+            Error::PeerIncompatible(_) | Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+                Self::Method
+            }
+            Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::Encryption,
+            _ => Self::Handshake(failure.clone()),
+        })
+    }
+
+    /// Replaces an error of TLS, whose advice is meant for stores, with its refusal.
+    pub(super) fn explain(error: io::Error) -> io::Error {
+        Self::from_io_error(&error).map_or(error, Self::into)
     }
 }
 
@@ -159,12 +167,12 @@ mod tests {
 
     #[test]
     fn reasons_survive_the_way_to_the_other_node() {
-        for refusal in [Refusal::Cluster, Refusal::Key, Refusal::Clocks(120), Refusal::Certificate] {
-            assert_eq!(Refusal::from_header(Some(&refusal.header())), refusal);
+        for refusal in [Refusal::Cluster, Refusal::Certificate] {
+            assert_eq!(Refusal::from_header(Some(refusal.header())), refusal);
             assert_eq!(Refusal::from_io_error(&refusal.clone().into()), Some(refusal));
         }
-        for odd in [None, Some(""), Some("clocks x"), Some("other")] {
-            assert!(matches!(Refusal::from_header(odd), Refusal::Other(_)), "{odd:?}");
+        for odd in [None, Some(""), Some("other")] {
+            assert_eq!(Refusal::from_header(odd), Refusal::Unknown, "{odd:?}");
         }
         assert_eq!(Refusal::from_io_error(&io::ErrorKind::TimedOut.into()), None);
     }

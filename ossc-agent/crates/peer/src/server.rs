@@ -13,8 +13,7 @@
 //! ```
 //!
 //! The module `upload_slots` limits the number and the speed of the uploads. Without TLS, the kernel sends blocks
-//! straight from the page cache, so this process does not copy them. If the nodes share a secret key, the headers of
-//! each message are signed, and include a keyed hash of the body.
+//! straight from the page cache, so this process does not copy them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -36,8 +35,8 @@ use super::request_policy::Decision;
 use super::store::StoredFile;
 use super::upload_slots::UploadPermit;
 use ossc_base::{BlockIndex, ByteRange, FileId};
+use ossc_http::buffer_pool::PooledBuffer;
 use ossc_http::{MaybeTlsStream as Stream, with_timeout};
-use ossc_sys::file::AlignedBuffer;
 
 /// Time without a request after which a connection is closed. A peer that is still loading sends requests far more
 /// often.
@@ -114,10 +113,10 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
 
         if let Err(refusal) = inner.auth.check(&stream, &request, &inner.cluster) {
             inner.refusals.on_refused(from, Some(&request.from), &refusal);
-            return refuse(&mut stream, 403, &[("x-ossc-refused", refusal.header())]).await;
+            return refuse(&mut stream, 403, &[("x-ossc-refused", refusal.header().to_owned())]).await;
         }
 
-        let mut responder = Responder { inner, stream: &mut stream, request_signature: request.signature };
+        let mut responder = Responder { inner, stream: &mut stream };
         match request.kind {
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
             RequestKind::Have(address) => {
@@ -136,10 +135,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
                 let message =
                     with_timeout(PROGRESS_TIMEOUT, receive_body(responder.stream, &mut received, length))
                         .await?;
-                let key = inner.auth.key();
-                // Without a shared key, there is no hash to check.
-                let is_authentic = key.is_none_or(|key| request.body_hash == Some(key.hash_body(&message)));
-                let is_accepted = is_authentic && inner.on_gossip_message(sender, &message);
+                let is_accepted = inner.on_gossip_message(sender, &message);
 
                 let status = if is_accepted { 200 } else { 404 };
                 responder.send_small(status, vec![], &[]).await?;
@@ -160,9 +156,6 @@ async fn refuse(stream: &mut Stream, status: u16, reason: &[(&'static str, Strin
 struct Responder<'a> {
     inner: &'a Arc<PeerContext>,
     stream: &'a mut Stream,
-    /// Signature of the request. The signature of the reply covers it, so that the reply is valid only for this
-    /// request.
-    request_signature: Option<String>,
 }
 
 impl Responder<'_> {
@@ -227,16 +220,13 @@ impl Responder<'_> {
         };
 
         let range = file.layout().range_of(block);
-        let mut headers = vec![
+        let headers = vec![
             ("x-ossc-crc64", format!("{crc64:016x}")),
             ("x-ossc-by", fetched_by.to_string()),
             ("x-ossc-queue", inner.upload_slots.queue().to_string()),
         ];
-        if inner.auth.key().is_some() {
-            headers.push(("x-ossc-body", inner.block_hash(id, block).await?));
-        }
 
-        let head = self.head(200, range.len(), headers);
+        let head = reply_head(200, range.len(), headers);
         with_timeout(PROGRESS_TIMEOUT, self.stream.write_all(head.as_bytes())).await?;
         send_range(inner, self.stream, file, range).await?;
 
@@ -254,27 +244,17 @@ impl Responder<'_> {
     }
 
     /// Sends a reply with a small body or none.
-    async fn send_small(&mut self, status: u16, mut headers: Headers, body: &[u8]) -> io::Result<()> {
-        if let Some(key) = self.inner.auth.key()
-            && !body.is_empty()
-        {
-            headers.push(("x-ossc-body", key.hash_body(body)));
-        }
-
-        let mut message = self.head(status, body.len() as u64, headers).into_bytes();
+    async fn send_small(&mut self, status: u16, headers: Headers, body: &[u8]) -> io::Result<()> {
+        let mut message = reply_head(status, body.len() as u64, headers).into_bytes();
         message.extend_from_slice(body);
         send_all(self.stream, &message).await
     }
+}
 
-    /// Builds the head of a reply with a body of `length` bytes, and signs it if the nodes share a key.
-    fn head(&self, status: u16, length: u64, mut headers: Headers) -> String {
-        headers.insert(0, ("content-length", length.to_string()));
-        if let (Some(key), Some(signature)) = (self.inner.auth.key(), &self.request_signature) {
-            let fields = protocol::signed_fields(&status.to_string(), &headers);
-            headers.push(("x-ossc-proof", key.sign_response(signature, &fields)));
-        }
-        protocol::response_head(status, &headers)
-    }
+/// Builds the head of a reply with a body of `length` bytes.
+fn reply_head(status: u16, length: u64, mut headers: Headers) -> String {
+    headers.insert(0, ("content-length", length.to_string()));
+    protocol::response_head(status, &headers)
 }
 
 /// Sends bytes of a file in chunks, within the rate limit for uploads.
@@ -285,8 +265,6 @@ async fn send_range(
     range: ByteRange,
 ) -> io::Result<()> {
     let mut at = range.start();
-    let mut buffer = AlignedBuffer::default();
-
     while at < range.end() {
         let length = usize::try_from(range.end() - at).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
         inner.upload_slots.throttle(length).await;
@@ -296,11 +274,8 @@ async fn send_range(
                 with_timeout(PROGRESS_TIMEOUT, send_from_cache(stream, file, at, length)).await?
             }
             Stream::Tls(_) => {
-                // TLS must encrypt the bytes in this process, so they are read into a buffer. The buffer is allocated
-                // on first use.
-                if buffer.is_empty() {
-                    buffer = AlignedBuffer::new(CHUNK_BYTES);
-                }
+                // TLS encrypts the bytes in this process, so they are read into a buffer.
+                let mut buffer = PooledBuffer::acquire(CHUNK_BYTES);
                 let chunk_buffer = buffer.get_mut(..length).unwrap_or_default();
                 let read = file.read_at(at, chunk_buffer)?;
                 let bytes = buffer.get(..read).unwrap_or_default();
@@ -315,7 +290,7 @@ async fn send_range(
         at += sent as u64;
     }
 
-    stream.flush().await
+    with_timeout(PROGRESS_TIMEOUT, stream.flush()).await
 }
 
 /// Sends from the page cache into the socket with sendfile(2), without a copy in this process.
@@ -423,7 +398,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let mut stream = Stream::Plain(listener.accept().await.unwrap().0);
-        let mut responder = Responder { inner, stream: &mut stream, request_signature: None };
+        let mut responder = Responder { inner, stream: &mut stream };
         let request = BlockRequest {
             from: "asker".parse().unwrap(),
             object: ObjectId::of(BUCKET, file.object(), file.layout()),

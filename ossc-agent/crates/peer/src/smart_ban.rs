@@ -124,7 +124,6 @@ impl PeerContext {
         // These blocks now come from the origin, so what was recorded about their earlier copies no longer applies.
         for block in blocks.map(BlockIndex) {
             lock(&self.provenance).remove(&(file, block));
-            lock(&self.hashes).remove(&(file, block));
         }
 
         for BlockProvenance { fetched_by, sender } in wrong_copies {

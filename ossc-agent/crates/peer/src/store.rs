@@ -144,7 +144,7 @@ impl StoredFile {
     }
 
     /// Passes the bytes of a block to `consume`, in order.
-    pub(crate) fn read_block(&self, block: BlockIndex, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
+    fn read_block(&self, block: BlockIndex, mut consume: impl FnMut(&[u8])) -> io::Result<()> {
         let range = self.layout().range_of(block);
         let mut buffer = Vec::new();
         let mut at = range.start();

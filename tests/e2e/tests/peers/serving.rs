@@ -3,7 +3,6 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
@@ -205,81 +204,69 @@ fn peer_that_reads_no_block_leaves_upload_slots_to_others_slow() -> anyhow::Resu
     Ok(())
 }
 
-/// The recorded bytes of each connection.
-type RecordedRequests = Arc<Mutex<Vec<Vec<u8>>>>;
+/// All bytes that have passed a relay, in both directions.
+type Wire = Arc<Mutex<Vec<u8>>>;
 
-/// Forwards connections to a node, and records the bytes that are sent to it on each connection.
-fn start_recording_proxy(to: SocketAddr) -> anyhow::Result<(SocketAddr, RecordedRequests)> {
+/// Forwards connections to a node, and records their bytes.
+fn start_relay(to: SocketAddr, wire: &Wire) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (address, requests) = (listener.local_addr()?, RecordedRequests::default());
-    let kept = Arc::clone(&requests);
+    let address = listener.local_addr()?;
+    let wire = Arc::clone(wire);
     // The thread ends with the test process.
     thread::spawn(move || {
-        for (number, stream) in listener.incoming().map_while(Result::ok).enumerate() {
-            let Ok(there) = TcpStream::connect(to) else { return };
-            let (Ok(mut asked), Ok(mut asks)) = (stream.try_clone(), there.try_clone()) else { return };
-            kept.lock().unwrap_or_else(PoisonError::into_inner).push(Vec::new());
-            let kept = Arc::clone(&kept);
-            thread::spawn(move || {
-                let mut piece = [0; 4096];
-                while let Ok(length @ 1..) = asked.read(&mut piece) {
-                    let bytes = piece.get(..length).unwrap_or_default();
-                    if let Some(all) = kept.lock().unwrap_or_else(PoisonError::into_inner).get_mut(number) {
-                        all.extend_from_slice(bytes);
-                    }
-                    if asks.write_all(bytes).is_err() {
-                        return;
-                    }
-                }
-                asks.shutdown(std::net::Shutdown::Write).ok();
-            });
-            let (mut from, mut back) = (there, stream);
-            thread::spawn(move || {
-                std::io::copy(&mut from, &mut back).ok();
-                back.shutdown(std::net::Shutdown::Write).ok();
-            });
+        for client in listener.incoming().map_while(Result::ok) {
+            let Ok(server) = TcpStream::connect(to) else { return };
+            let client = Arc::new(client);
+            let server = Arc::new(server);
+            for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
+                let wire = Arc::clone(&wire);
+                thread::spawn(move || forward(&from, &to, &wire));
+            }
         }
     });
-    Ok((address, requests))
+    Ok(address)
 }
 
-#[test]
-fn replayed_psk_request_is_refused() -> anyhow::Result<()> {
-    let keys = Scratch::directory()?;
-    let key = keys.path().join("key");
-    std::fs::write(&key, "a key of more than sixteen bytes")?;
-    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600))?;
-    let cluster = Cluster::new(2, Config::default(), shards(1, 24 * MIB + 5))?;
-    let start = |node| {
-        cluster.agent_with_peers(node).option("--peers-psk-file", &key).option("--peers-discovery", "list")
-    };
+fn forward(mut from: &TcpStream, mut to: &TcpStream, wire: &Wire) {
+    let mut piece = vec![0; 64 << 10];
+    while let Ok(length @ 1..) = from.read(&mut piece) {
+        wire.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&piece[..length]);
+        if to.write_all(&piece[..length]).is_err() {
+            break;
+        }
+    }
+    to.shutdown(std::net::Shutdown::Write).ok();
+}
+
+/// What the network sees when one node loads the model from another. `security` is the flag of both.
+fn traffic_between_two_nodes(security: &str) -> anyhow::Result<Vec<u8>> {
+    let cluster = Cluster::new(2, Config::default(), shards(1, 4 * MIB + 5))?;
+    let start = |node| cluster.agent_with_peers(node).arg(security).option("--peers-discovery", "list");
     let first = start(0).spawn()?;
     first.wait_for(ALL_COMPLETE)?;
-    let (proxy, requests) = start_recording_proxy(cluster.address(0))?;
-    let second = start(1).env("OSSC_PEERS", proxy.to_string()).spawn()?;
+
+    let wire = Wire::default();
+    let relay = start_relay(cluster.address(0), &wire)?;
+    let second = start(1).env("OSSC_PEERS", relay.to_string()).spawn()?;
     second.wait_for(ALL_COMPLETE)?;
-    let requests = requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let heads = requests.iter().filter_map(|sent| {
-        let end = sent.windows(4).position(|end| end == b"\r\n\r\n")? + 4;
-        sent.get(..end).filter(|head| head.starts_with(b"GET "))
-    });
-    let heads: Vec<_> = heads.collect();
-    ensure!(!heads.is_empty(), "no request was recorded");
-    for head in heads {
-        let got = response_status(cluster.address(0), head)?;
-        ensure!(got == 403, "the status for a replayed request is {got}: {}", String::from_utf8_lossy(head));
-        // The same signature for another request.
-        let text = String::from_utf8(head.to_vec())?;
-        let line = text.lines().next().context("no line")?;
-        let other = text.replacen(line, &format!("GET /v1/o/{OBJECT}/digests HTTP/1.1"), 1);
-        let got = response_status(cluster.address(0), other.as_bytes())?;
-        ensure!(got == 403, "the status for a changed request is {got}");
-    }
     for agent in [second, first] {
         agent.terminate()?.expect_status(exit::OK)?;
     }
     cluster.nodes().try_for_each(|node| cluster.verify_files(node))?;
-    let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());
-    ensure!(sent <= size + size / 10, "the second node read {sent} bytes from OSS, not through the proxy");
+
+    let traffic = wire.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    ensure!(traffic.len() as u64 >= cluster.origin().size() / 2, "only {} bytes were shared", traffic.len());
+    Ok(traffic)
+}
+
+#[test]
+fn nodes_with_only_a_key_send_nothing_readable() -> anyhow::Result<()> {
+    let keys = Scratch::directory()?;
+    let key = super::write_key(&keys, "key", "a key of more than sixteen bytes")?;
+    let has_header = |traffic: &[u8]| traffic.windows(7).any(|bytes| bytes == b"x-ossc-");
+
+    let with_key = traffic_between_two_nodes(&format!("--peers-psk-file={}", key.display()))?;
+    ensure!(!has_header(&with_key), "the traffic is readable");
+    ensure!(has_header(&traffic_between_two_nodes("--insecure-peers")?), "the check cannot fail");
     Ok(())
 }

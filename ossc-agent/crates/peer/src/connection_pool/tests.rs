@@ -5,11 +5,13 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use bytes::BytesMut;
 use nix::sys::socket::{MsgFlags, recv};
 use ossc_http::MaybeTlsStream;
+use ossc_http::secret::Secret;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
 use crate::server::receive_body;
+use crate::{Security, TlsFiles, ca};
 
 #[tokio::test]
 async fn bodies_arrive_whole_on_one_connection() {
@@ -85,6 +87,56 @@ fn an_idle_connection_serves_another_runtime() {
         assert_eq!(runtime.block_on(pool.exchange(request)).unwrap().0.status, 200);
     }
     server.join().unwrap();
+}
+
+/// Why a client's request fails at a server that never gets as far as an answer.
+async fn refusal_between(client: &Security, server: &Security) -> Option<Refusal> {
+    let name: Name = "n".parse().unwrap();
+    let auth = |security| Arc::new(Auth::new(security, &name, &name).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let request =
+        OutgoingRequest::get(listener.local_addr().unwrap(), "GET /v1/have", Duration::from_secs(60));
+
+    let server = auth(server);
+    let serving = tokio::spawn(async move {
+        loop {
+            if let Ok(mut stream) = server.accept(listener.accept().await.unwrap().0).await {
+                stream
+                    .receive_head(&mut BytesMut::new(), HEAD_ROOM, protocol::parse_request)
+                    .await
+                    .unwrap_err();
+                stream.write_all(protocol::response_head(400, &[]).as_bytes()).await.unwrap();
+            }
+        }
+    });
+
+    let pool = Arc::new(ConnectionPool::new(auth(client), name.clone(), name.clone(), Vec::new()));
+    let error = pool.exchange(request).await.unwrap_err();
+    serving.abort();
+    Refusal::from_io_error(&error)
+}
+
+#[tokio::test]
+async fn nodes_with_different_security_learn_the_difference() {
+    let dir = tempfile::tempdir().unwrap();
+    let name: Name = "n".parse().unwrap();
+    ca::init(dir.path(), &name).unwrap();
+    ca::issue(dir.path(), &name, 1, dir.path()).unwrap();
+    let certificates = Security::Tls(TlsFiles {
+        authority: dir.path().join("ca.pem"),
+        certificate: dir.path().join("n.pem"),
+        key: dir.path().join("n-key.pem"),
+    });
+    let key = Security::Key(Secret::new("0123456789abcdef"));
+
+    for (other, refusal) in [
+        (Security::Key(Secret::new("fedcba9876543210")), Refusal::Key),
+        (Security::Insecure, Refusal::Encryption),
+        (certificates, Refusal::Method),
+    ] {
+        assert_eq!(refusal_between(&key, &other).await.as_ref(), Some(&refusal));
+        assert_eq!(refusal_between(&other, &key).await.as_ref(), Some(&refusal));
+    }
 }
 
 /// Stands for a file in memory.

@@ -1,7 +1,6 @@
-//! Authenticates and encrypts the connections between nodes with mutual TLS 1.3.
+//! Authenticates nodes with certificates of the cluster's own authority.
 //!
-//! Nodes that load the same model send each other its blocks. Each cluster has a private certificate authority, and
-//! each node has a certificate with two DNS names:
+//! Each node has a certificate with two DNS names:
 //!
 //! - `CLUSTER.peers.ossc` proves that the node belongs to the cluster. Both ends check this name when they connect.
 //! - `NODE.CLUSTER.peers.ossc` identifies the node. It must match the node name in each request, so that one node
@@ -23,17 +22,19 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use zeroize::Zeroizing;
 
+use super::handshake::{Handshakes, VERSIONS, provider};
 use crate::config::TlsFiles;
 use crate::error::Error;
 use crate::id::Name;
 use crate::refusal::Refusal;
 use ossc_base::{error_chain, lock, text};
-use ossc_http::{MaybeTlsStream as Stream, TlsStream};
+use ossc_http::TlsStream;
+use ossc_http::tls::pem_problem;
 use ossc_sys::small_file;
 
 /// Parent domain of all names in certificates. The domain does not exist in the DNS, so no public certificate authority
 /// issues certificates for these names.
-const DOMAIN: &str = "peers.ossc";
+pub(super) const DOMAIN: &str = "peers.ossc";
 
 /// Maximum file size. Certificates and keys take a few KiB.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -46,13 +47,7 @@ pub(crate) struct Certificates {
     /// The last valid TLS configuration, and the files' modification times at the last attempt to load them.
     ///
     /// The times are stored even after a failed attempt, so that invalid files cause only one warning.
-    current: Mutex<(Configs, Stamp)>,
-}
-
-#[derive(Clone)]
-struct Configs {
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
+    current: Mutex<(Handshakes, Stamp)>,
 }
 
 /// Modification times of the authority's certificate, this node's certificate, and its key.
@@ -102,28 +97,26 @@ impl Certificates {
         }
     }
 
-    fn current(&self) -> Configs {
+    fn current(&self) -> Handshakes {
         lock(&self.current).0.clone()
     }
 
     /// Performs the TLS handshake as the client.
     ///
     /// The cluster's name serves as the server name. So the handshake fails unless the server belongs to this cluster.
-    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<Stream> {
-        let name = server_name(&cluster_name(&self.cluster))?;
-        let stream = TlsStream::connect(self.current().client, name, stream).await?;
-        Ok(Stream::Tls(Box::new(stream)))
+    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<TlsStream> {
+        self.current().connect(&cluster_name(&self.cluster), stream).await
     }
 
     /// Performs the TLS handshake as the server.
     ///
     /// The handshake verifies only who issued the client's certificate, so the cluster's name is checked afterwards.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        let stream = TlsStream::accept(self.current().server, stream).await?;
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
+        let stream = self.current().accept(stream).await?;
         if !has_peer_name(&stream, &cluster_name(&self.cluster)) {
             return Err(Refusal::Cluster.into());
         }
-        Ok(Stream::Tls(Box::new(stream)))
+        Ok(stream)
     }
 
     /// Whether the certificate of the other end was issued for `node`.
@@ -142,10 +135,6 @@ pub(crate) fn node_name(cluster: &Name, node: &Name) -> String {
     format!("{node}.{cluster}.{DOMAIN}")
 }
 
-fn server_name(name: &str) -> io::Result<ServerName<'static>> {
-    ServerName::try_from(name.to_owned()).map_err(io::Error::other)
-}
-
 /// Whether the other end's own certificate, the first of its chain, contains `name`.
 fn has_peer_name(stream: &TlsStream, name: &str) -> bool {
     stream.peer_certificates().first().is_some_and(|certificate| has_name(certificate, name))
@@ -153,7 +142,7 @@ fn has_peer_name(stream: &TlsStream, name: &str) -> bool {
 
 fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let Ok(parsed) = ParsedCertificate::try_from(certificate) else { return false };
-    server_name(name).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
+    ServerName::try_from(name).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
 }
 
 fn modification_times(files: &TlsFiles) -> Stamp {
@@ -169,6 +158,7 @@ fn read_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, Error> {
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
     let certificates = CertificateDer::pem_slice_iter(&text::to_utf_8(&read_file(path)?))
         .collect::<Result<Vec<_>, _>>()
+        .map_err(pem_problem)
         .map_err(Error::certificate(path))?;
     if certificates.is_empty() {
         // `Error::certificate(path)` returns a function that builds the error from its cause.
@@ -178,7 +168,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
 }
 
 /// Reads the files, and builds the TLS configurations for outgoing and for incoming connections.
-fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs, Error> {
+fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Handshakes, Error> {
     let chain = read_certificates(&files.certificate)?;
     let names = [cluster_name(cluster), node_name(cluster, node)];
     let is_for_this_node = chain.first().is_some_and(|own| names.iter().all(|name| has_name(own, name)));
@@ -187,6 +177,7 @@ fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs
     }
 
     let key = PrivateKeyDer::from_pem_slice(&text::to_utf_8(&read_file(&files.key)?))
+        .map_err(pem_problem)
         .map_err(Error::certificate(&files.key))?;
 
     let mut roots = RootCertStore::empty();
@@ -195,24 +186,23 @@ fn load_configs(files: &TlsFiles, cluster: &Name, node: &Name) -> Result<Configs
     }
     let roots = Arc::new(roots);
 
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let provider = provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
         .build()
         .map_err(Error::certificate(&files.authority))?;
 
-    let versions = [&rustls::version::TLS13];
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_protocol_versions(&versions)
+        .with_protocol_versions(VERSIONS)
         .and_then(|server| {
             server.with_client_cert_verifier(verifier).with_single_cert(chain.clone(), key.clone_key())
         });
     let client = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&versions)
+        .with_protocol_versions(VERSIONS)
         .and_then(|client| client.with_root_certificates(roots).with_client_auth_cert(chain, key));
 
     let client = client.map_err(Error::certificate(&files.certificate))?;
     let server = server.map_err(Error::certificate(&files.certificate))?;
-    Ok(Configs { client: Arc::new(client), server: Arc::new(server) })
+    Ok(Handshakes::new(client, server))
 }
 
 #[cfg(test)]
@@ -242,7 +232,7 @@ mod tests {
     }
 
     /// Connects the two and exchanges a byte. Returns both ends of the connection.
-    async fn meet(client: &Certificates, server: &Certificates) -> io::Result<(Stream, Stream)> {
+    async fn meet(client: &Certificates, server: &Certificates) -> io::Result<(TlsStream, TlsStream)> {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
@@ -274,9 +264,8 @@ mod tests {
         };
         let (a, b, stranger) = (load(dir.path(), "a"), load(dir.path(), "b"), load(other.path(), "a"));
         let (at_a, at_b) = meet(&a, &b).await.unwrap();
-        let (Stream::Tls(at_a), Stream::Tls(at_b)) = (&at_a, &at_b) else { panic!("not encrypted") };
-        assert!(a.is_node(at_a, &name("b")) && b.is_node(at_b, &name("a")));
-        assert!(!a.is_node(at_a, &name("a")) && !b.is_node(at_b, &name("c")));
+        assert!(a.is_node(&at_a, &name("b")) && b.is_node(&at_b, &name("a")));
+        assert!(!a.is_node(&at_a, &name("a")) && !b.is_node(&at_b, &name("c")));
         assert!(meet(&stranger, &b).await.is_err() && meet(&a, &stranger).await.is_err());
     }
 
