@@ -65,8 +65,6 @@ pub(crate) struct SimulationConfig {
     pub(crate) has_own_paths: bool,
     /// The origin throttles requests while it sends this many blocks.
     pub(crate) max_transfers: Option<usize>,
-    /// The first nodes, this many, report nothing about the origin, as those of earlier versions.
-    pub(crate) unreporting_nodes: usize,
     /// All nodes run before the load begins, and know each other.
     pub(crate) warm: bool,
     /// Time over which the starts of the nodes are spread.
@@ -102,7 +100,6 @@ impl Default for SimulationConfig {
             },
             has_own_paths: false,
             max_transfers: None,
-            unreporting_nodes: 0,
             warm: false,
             spread: Duration::ZERO,
             deaths: Vec::new(),

@@ -84,7 +84,7 @@ fn request(bytes: &[u8], scheduler: &mut PeerScheduler, now: Instant) {
             scheduler.decide(&block_request, |_| true, u32::MAX, now);
         }
         RequestKind::Gossip(length, _) => assert!(length <= protocol::MAX_BODY),
-        RequestKind::Have(_) | RequestKind::Digests(_) | RequestKind::Order => {}
+        RequestKind::Have(_) | RequestKind::Digests(_) | RequestKind::Order | RequestKind::OtherVersion => {}
     }
 }
 

@@ -29,7 +29,7 @@ impl Simulation {
             queue: self.queue(from),
             haves: vec![(object(), node.have.0.clone())],
             zone: None,
-            origin: Some(node.scheduler.origin_report()).filter(|_| from >= self.config.unreporting_nodes),
+            origin: node.scheduler.origin_report(),
         };
         self.nodes[to].scheduler.on_announcement(announcement, self.now);
     }

@@ -97,8 +97,3 @@ fn nodes_back_off_together() {
     println!("{} throttled", sim.throttled());
     assert!((1..config.blocks / 10).contains(&sim.throttled()), "{} of {}", sim.throttled(), config.blocks);
 }
-
-#[test]
-fn nodes_that_report_nothing_do_not_slow_the_others() {
-    check(&SimulationConfig { unreporting_nodes: 2, ..cluster(4, true, (100, 2, 20), 20) }, 1.4 / 4.0);
-}

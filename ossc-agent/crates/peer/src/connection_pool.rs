@@ -77,7 +77,7 @@ struct PeerConnection {
 #[derive(Clone, Copy)]
 pub(super) struct OutgoingRequest<'a> {
     pub(super) to: SocketAddr,
-    /// The method and the path, such as `GET /v1/o/ID/digests`.
+    /// The method and the path, such as `GET /v2/o/ID/digests`.
     pub(super) line: &'a str,
     /// Headers in addition to the headers that every request has.
     pub(super) headers: &'a [(&'static str, String)],
@@ -184,8 +184,11 @@ impl ConnectionPool {
         connection: PeerConnection,
         reply: ResponseHead,
     ) -> io::Result<(ResponseHead, ResponseBody)> {
-        if reply.status == 403 {
-            return Err(Refusal::from_header(reply.refused.as_deref()).into());
+        match reply.status {
+            // This node's requests are well-formed, so a peer that cannot parse them speaks another version.
+            400 => return Err(Refusal::Version.into()),
+            403 => return Err(Refusal::from_header(reply.refused.as_deref()).into()),
+            _ => {}
         }
         // With certificates, the node name in the reply must match the peer's certificate.
         let claims_other_name =

@@ -279,7 +279,7 @@ impl PeerContext {
         let entries = objects
             .iter()
             .zip(&bitmaps)
-            // Leave out empty files, because an entry with zero blocks marks the end of the list.
+            // An empty file has nothing to share.
             .filter(|((_, file), _)| file.layout().block_count() > 0)
             .map(|((object, file), words)| (*object, file.layout().block_count(), words.as_slice()));
         let body = protocol::encode_announcement(entries);

@@ -19,7 +19,7 @@ use super::{PeerContext, Peers};
 use ossc_base::lock;
 
 /// The HTTP request that asks a peer for its learned orders.
-const REQUEST_LINE: &str = "GET /v1/order";
+const REQUEST_LINE: &str = "GET /v2/order";
 /// How often to check for peers that were not asked yet.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Number of checks for new peers after which this node stops asking.
@@ -69,7 +69,7 @@ async fn ask_peers(inner: Arc<PeerContext>, exchange: Arc<dyn OrderExchange>) {
                         return;
                     }
                 }
-                // The peer knows no order either, or it runs an earlier release.
+                // The peer knows no order either.
                 Ok(_) => {}
                 Err(error) => {
                     tracing::debug!(event = "peer_order_failed", %error, address = %peer, "cannot get a peer's order");

@@ -394,8 +394,7 @@ impl OriginReport {
         format!("{} {serial} {reads} {fallback} {} {was_throttled}", load(self.load), load(base))
     }
 
-    /// Parses the header `x-ossc-origin`, or returns `None` if it is malformed. Extra words are ignored, so that
-    /// later releases can add words.
+    /// Parses the header `x-ossc-origin`, or returns `None` if it is malformed.
     pub(super) fn from_header(text: &str) -> Option<Self> {
         let number =
             |text: &str| text.parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
@@ -403,7 +402,7 @@ impl OriginReport {
 
         match *text.split(' ').collect::<Vec<_>>() {
             [reads, rate] => Some(Self { load: load(reads, rate)?, limit: None }),
-            [reads, rate, serial, max_reads, fallback, base_reads, base_rate, was_throttled, ..] => {
+            [reads, rate, serial, max_reads, fallback, base_reads, base_rate, was_throttled] => {
                 let limit = ClusterLimit {
                     serial: serial.parse().ok()?,
                     reads: max_reads.parse().ok()?,

@@ -4,12 +4,14 @@
 //! Each file of the model is an *object* with an id. A node can send these requests:
 //!
 //! ```text
-//! GET  /v1/have           which blocks the peer has
-//! GET  /v1/o/ID/b/N       block N of an object
-//! GET  /v1/o/ID/digests   the checksums of an object's blocks
-//! GET  /v1/order          the order in which programs read the files
-//! POST /v1/gossip         a gossip message, by which nodes learn of further nodes
+//! GET  /v2/have           which blocks the peer has
+//! GET  /v2/o/ID/b/N       block N of an object
+//! GET  /v2/o/ID/digests   the checksums of an object's blocks
+//! GET  /v2/order          the order in which programs read the files
+//! POST /v2/gossip         a gossip message, by which nodes learn of further nodes
 //! ```
+//!
+//! `v2` is the version of the protocol. A node speaks one version, and refuses a request of any other.
 //!
 //! A *head* is the first line and the headers of a request or reply.
 //!
@@ -57,6 +59,8 @@ pub(super) enum RequestKind {
     Order,
     /// A gossip message. The values are the length of the body in bytes, and the address to which the answer is sent.
     Gossip(u64, SocketAddr),
+    /// Anything in another version of the protocol.
+    OtherVersion,
 }
 
 /// Head of a request.
@@ -120,7 +124,7 @@ fn malformed(text: impl Into<String>) -> Malformed {
 
 /// Request line for a block.
 pub(super) fn block_line(object: ObjectId, block: BlockIndex) -> String {
-    format!("GET /v1/o/{object}/b/{}", block.0)
+    format!("GET /v2/o/{object}/b/{}", block.0)
 }
 
 /// Names and values of headers.
@@ -222,8 +226,9 @@ fn parse_request_kind(
     fields: &Fields<'_>,
     from: &Name,
 ) -> Result<RequestKind, Malformed> {
+    let Some(resource) = path.strip_prefix("/v2/") else { return Ok(RequestKind::OtherVersion) };
+    let resource: Vec<_> = resource.split('/').collect();
     let body_length = fields.number("content-length")?.unwrap_or(0);
-    let resource: Vec<_> = path.strip_prefix("/v1/").unwrap_or_default().split('/').collect();
 
     let kind = match (method, resource.as_slice()) {
         ("GET", ["have"]) => RequestKind::Have(fields.parse("x-ossc-address")?),
@@ -343,11 +348,13 @@ impl<'a> Fields<'a> {
         value.transpose().map_err(|_| malformed(format!("header {name} is invalid")))
     }
 
-    /// Splits a header's value at spaces, and returns the first `max` words that parse as `T`. Other words are skipped,
-    /// so that later releases can add new kinds of entries to the list.
+    /// Splits a header's value at spaces, and parses the first `max` words.
     fn list<T: FromStr>(&self, name: &str, max: usize) -> Result<Vec<T>, Malformed> {
-        let words = self.text(name)?.unwrap_or_default().split(' ');
-        Ok(words.filter_map(|word| word.parse().ok()).take(max).collect())
+        let words = self.text(name)?.unwrap_or_default().split_whitespace().take(max);
+        words
+            .map(str::parse)
+            .collect::<Result<_, _>>()
+            .map_err(|_| malformed(format!("header {name} is invalid")))
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Malformed> {
@@ -389,12 +396,6 @@ pub(super) fn encode_announcement<'a>(haves: impl Iterator<Item = (ObjectId, u32
             body.extend(word.to_le_bytes());
         }
     }
-
-    // End the list with an entry whose id and block count are zero. The end of the body cannot serve as the end of the
-    // list, because earlier releases append a second list.
-    let (id_bytes, count_bytes) = ([0_u8; 16], [0_u8; 4]);
-    body.extend(id_bytes);
-    body.extend(count_bytes);
     body
 }
 
@@ -405,14 +406,10 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
 
     let mut rest = body;
     let mut haves = Vec::new();
-    loop {
+    while !rest.is_empty() {
         let (object, after) = rest.split_first_chunk::<16>().ok_or_else(truncated)?;
         let (blocks, after) = after.split_first_chunk::<4>().ok_or_else(truncated)?;
         let blocks = u32::from_le_bytes(*blocks);
-        // An entry without blocks ends the list. Any bytes after that entry are ignored.
-        if blocks == 0 {
-            break;
-        }
 
         let (words, after) = after.split_at_checked(words_for(blocks) * 8).ok_or_else(truncated)?;
         let words = words.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
@@ -429,7 +426,7 @@ pub(super) fn parse_announcement(reply: &ResponseHead, body: &[u8]) -> Result<Pe
         queue: reply.queue.unwrap_or(0),
         haves,
         zone: reply.zone.clone(),
-        origin: reply.origin,
+        origin: reply.origin.ok_or_else(|| malformed("header x-ossc-origin is missing or invalid"))?,
     })
 }
 
@@ -483,27 +480,27 @@ mod tests {
         let block = "x-ossc-role: owner\r\n";
         let id = object();
         for (line, headers) in [
-            ("GET /v1/have", String::new()),
-            ("GET /v1/have", "x-ossc-cluster: c\r\n".to_owned()),
-            ("GET /v1/have", format!("{ours}x-ossc-node: other\r\n")),
-            ("GET /v1/have", "x-ossc-cluster: C\r\nx-ossc-node: n\r\n".to_owned()),
-            ("GET /v1/have", format!("{ours}content-length: 5\r\n")),
-            ("GET /v1/have", format!("{ours}content-length: -5\r\n")),
-            ("GET /v1/have", format!("{ours}transfer-encoding: chunked\r\n")),
-            ("GET /v1/nothing", ours.to_owned()),
-            ("PUT /v1/have", ours.to_owned()),
-            ("GET /v1/o/../b/1", format!("{ours}{block}")),
-            (&format!("GET /v1/o/{id}/b/"), format!("{ours}{block}")),
-            (&format!("GET /v1/o/{id}/b/+1"), format!("{ours}{block}")),
-            (&format!("GET /v1/o/{id}/b/4294967296"), format!("{ours}{block}")),
-            (&format!("GET /v1/o/{id}/b/1/2"), format!("{ours}{block}")),
-            (&format!("GET /v1/o/{id}/b/1"), ours.to_owned()),
-            (&format!("GET /v1/o/{id}/b/1"), format!("{ours}{block}x-ossc-hop: 3\r\n")),
+            ("GET /v2/have", String::new()),
+            ("GET /v2/have", "x-ossc-cluster: c\r\n".to_owned()),
+            ("GET /v2/have", format!("{ours}x-ossc-node: other\r\n")),
+            ("GET /v2/have", "x-ossc-cluster: C\r\nx-ossc-node: n\r\n".to_owned()),
+            ("GET /v2/have", format!("{ours}content-length: 5\r\n")),
+            ("GET /v2/have", format!("{ours}content-length: -5\r\n")),
+            ("GET /v2/have", format!("{ours}transfer-encoding: chunked\r\n")),
+            ("GET /v2/nothing", ours.to_owned()),
+            ("PUT /v2/have", ours.to_owned()),
+            ("GET /v2/o/../b/1", format!("{ours}{block}")),
+            (&format!("GET /v2/o/{id}/b/"), format!("{ours}{block}")),
+            (&format!("GET /v2/o/{id}/b/+1"), format!("{ours}{block}")),
+            (&format!("GET /v2/o/{id}/b/4294967296"), format!("{ours}{block}")),
+            (&format!("GET /v2/o/{id}/b/1/2"), format!("{ours}{block}")),
+            (&format!("GET /v2/o/{id}/b/1"), ours.to_owned()),
+            (&format!("GET /v2/o/{id}/b/1"), format!("{ours}{block}x-ossc-hop: 3\r\n")),
             (
-                "POST /v1/gossip",
+                "POST /v2/gossip",
                 format!("{ours}content-length: 99999999999\r\nx-ossc-address: 1.2.3.4:5\r\n"),
             ),
-            ("POST /v1/gossip", format!("{ours}content-length: 9\r\nx-ossc-address: somewhere\r\n")),
+            ("POST /v2/gossip", format!("{ours}content-length: 9\r\nx-ossc-address: somewhere\r\n")),
         ] {
             let text = format!("{line} HTTP/1.1\r\n{headers}\r\n");
             assert!(parse_request(text.as_bytes()).is_err(), "{text}");
@@ -514,13 +511,16 @@ mod tests {
     fn what_a_node_has_is_read_as_it_was_written() {
         let words = [u64::MAX, 3];
         let body = encode_announcement([(object(), 66, &words[..])].into_iter());
-        let mut reply = ResponseHead { node: Some(name("n")), weight: Some(2.5), ..ResponseHead::default() };
+        let mut reply = ResponseHead {
+            node: Some(name("n")),
+            weight: Some(2.5),
+            origin: Some(OriginReport::default()),
+            ..ResponseHead::default()
+        };
         let announcement = parse_announcement(&reply, &body).unwrap();
         assert_eq!((announcement.name, announcement.weight), (name("n"), 2.5));
         assert_eq!(announcement.haves, [(object(), words.to_vec())]);
-        assert!((0..body.len()).all(|end| parse_announcement(&reply, &body[..end]).is_err()));
-        let with_second_list = [&body[..], &[7; 20]].concat();
-        assert!(parse_announcement(&reply, &with_second_list).is_ok());
+        assert!((1..body.len()).all(|end| parse_announcement(&reply, &body[..end]).is_err()));
         reply.node = None;
         assert!(parse_announcement(&reply, &body).is_err());
     }

@@ -27,6 +27,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Refusal {
     #[error("the nodes belong to different clusters; hint: set the same --peers-cluster on both")]
     Cluster,
+    #[error("the nodes speak different versions of the protocol; hint: run the same release of ossc on both")]
+    Version,
     #[error(
         "the nodes have different keys; hint: if they belong to one job, give both the same OSSC_PEERS_KEY \
          or --peers-psk-file; separate jobs need no change"
@@ -58,6 +60,7 @@ impl Refusal {
     pub(super) fn header(&self) -> &'static str {
         match self {
             Self::Cluster => "cluster",
+            Self::Version => "version",
             Self::Certificate => "certificate",
             _ => "other",
         }
@@ -67,6 +70,7 @@ impl Refusal {
     pub(super) fn from_header(value: Option<&str>) -> Self {
         match value {
             Some("cluster") => Self::Cluster,
+            Some("version") => Self::Version,
             Some("certificate") => Self::Certificate,
             _ => Self::Unknown,
         }
@@ -167,7 +171,7 @@ mod tests {
 
     #[test]
     fn reasons_survive_the_way_to_the_other_node() {
-        for refusal in [Refusal::Cluster, Refusal::Certificate] {
+        for refusal in [Refusal::Cluster, Refusal::Version, Refusal::Certificate] {
             assert_eq!(Refusal::from_header(Some(refusal.header())), refusal);
             assert_eq!(Refusal::from_io_error(&refusal.clone().into()), Some(refusal));
         }

@@ -149,7 +149,7 @@ impl PeerScheduler {
     pub fn on_announcement(&mut self, announcement: PeerAnnouncement, now: Instant) -> Option<NodeIndex> {
         // The announcement may change who owns which block, so make `refresh` compute the owners again.
         self.ownership.expire();
-        let origin_load = announcement.origin.map(|report| report.load);
+        let origin_load = announcement.origin.load;
         let peer_avoids_me = announcement.avoids_receiver;
         let was_draining = peer_avoids_me && self.nodes.is_draining(now);
 

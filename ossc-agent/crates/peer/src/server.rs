@@ -112,12 +112,14 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
         };
 
         if let Err(refusal) = inner.auth.check(&stream, &request, &inner.cluster) {
-            inner.refusals.on_refused(from, Some(&request.from), &refusal);
-            return refuse(&mut stream, 403, &[("x-ossc-refused", refusal.header().to_owned())]).await;
+            return refuse_node(inner, &mut stream, from, &request.from, &refusal).await;
         }
 
         let mut responder = Responder { inner, stream: &mut stream };
         match request.kind {
+            RequestKind::OtherVersion => {
+                return refuse_node(inner, &mut stream, from, &request.from, &Refusal::Version).await;
+            }
             RequestKind::Block(block_request, wait) => responder.block(block_request, wait).await?,
             RequestKind::Have(address) => {
                 // The peer asks which blocks this node has. If the peer sent its address, remember the peer as a member
@@ -142,6 +144,18 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
             }
         }
     }
+}
+
+/// Logs why a node is refused, and tells it the reason.
+async fn refuse_node(
+    inner: &PeerContext,
+    stream: &mut Stream,
+    from: SocketAddr,
+    node: &Name,
+    refusal: &Refusal,
+) -> io::Result<()> {
+    inner.refusals.on_refused(from, Some(node), refusal);
+    refuse(stream, 403, &[("x-ossc-refused", refusal.header().to_owned())]).await
 }
 
 /// Sends an error reply without a body, and announces that the connection will be closed. `reason` holds additional

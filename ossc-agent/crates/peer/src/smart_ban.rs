@@ -87,7 +87,7 @@ impl PeerContext {
 
         let object = self.scheduler().files.object(file);
         let (Some(object), Some(stored)) = (object, self.store.file(file)) else { return BTreeSet::new() };
-        let line = format!("GET /v1/o/{object}/digests");
+        let line = format!("GET /v2/o/{object}/digests");
 
         let mut disputed = BTreeSet::new();
         for to in peers.into_iter().take(MAX_PEERS_ASKED) {

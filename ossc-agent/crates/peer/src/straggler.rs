@@ -91,26 +91,22 @@ impl StragglerDetector {
     pub(super) fn on_report(
         &mut self,
         node: NodeIndex,
-        load: Option<OriginLoad>,
+        load: OriginLoad,
         relative_weight: f64,
         now: Instant,
     ) {
-        let is_slow = |load: OriginLoad| {
-            // The peer's link may be slower by design, so adjust our expectation by its weight.
-            let expected_rate = self.peak_rate * relative_weight;
-            let has_low_throughput = load.rate * MIN_SPEEDUP <= expected_rate;
+        // The peer's link may be slower by design, so adjust our expectation by its weight.
+        let expected_rate = self.peak_rate * relative_weight;
+        let has_low_throughput = load.rate * MIN_SPEEDUP <= expected_rate;
 
-            // Count at least one read, so that an idle peer does not cause a division by zero. This comparison is per
-            // read, whereas the weight describes the whole link.
-            let peer_reads = load.reads.max(1.0);
-            let has_slow_reads = load.rate * MIN_SPEEDUP / peer_reads < self.speed_per_read;
+        // Count at least one read, so that an idle peer does not cause a division by zero. This comparison is per
+        // read, whereas the weight describes the whole link.
+        let peer_reads = load.reads.max(1.0);
+        let has_slow_reads = load.rate * MIN_SPEEDUP / peer_reads < self.speed_per_read;
 
-            let still_straggles =
-                self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * relative_weight;
-            (has_low_throughput && has_slow_reads) || still_straggles
-        };
-
-        if load.is_some_and(is_slow) {
+        let still_straggles =
+            self.is_straggler(node) && load.rate * RECOVERY_RATIO < self.latest_rate * relative_weight;
+        if (has_low_throughput && has_slow_reads) || still_straggles {
             self.slow_since.entry(node).or_insert(now);
         } else {
             self.slow_since.remove(&node);
@@ -163,15 +159,15 @@ mod tests {
             let (mut detector, began) = (StragglerDetector::new(), Instant::now());
             detector.on_own_load(load(own));
             detector.on_own_load(OriginLoad::default());
-            detector.on_report(PEER, Some(load(peer)), weight, began);
+            detector.on_report(PEER, load(peer), weight, began);
             assert!(!detector.on_not_yet(PEER, 1 << 20, began, began + FALLBACK_TIMEOUT / 2), "{case}");
             let later = began + FALLBACK_TIMEOUT;
             assert!(!detector.on_not_yet(PEER, 1 << 20, later, later), "{case}: the peer had no work");
             detector.on_not_yet(PEER, 1 << 20, began, later);
             assert_eq!(detector.is_straggler(PEER), expected, "{case}");
-            detector.on_report(PEER, Some(load((1.0, peer.1))), weight, later);
+            detector.on_report(PEER, load((1.0, peer.1)), weight, later);
             assert_eq!(detector.is_straggler(PEER), expected, "{case}, with one read");
-            detector.on_report(PEER, Some(load((8.0, 8.0))), weight, later);
+            detector.on_report(PEER, load((8.0, 8.0)), weight, later);
             assert!(!detector.is_straggler(PEER), "{case}");
         }
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::cluster_state::PeerAnnouncement;
 use crate::id::ObjectId;
+use crate::origin_limit::OriginReport;
 
 /// Announcement of a node that has just started, with the words of its bitmap for each object.
 pub(crate) fn announcement(name: &str, haves: Vec<(ObjectId, Vec<u64>)>) -> PeerAnnouncement {
@@ -20,6 +21,6 @@ pub(crate) fn announcement(name: &str, haves: Vec<(ObjectId, Vec<u64>)>) -> Peer
         queue: 0,
         haves,
         zone: None,
-        origin: None,
+        origin: OriginReport::default(),
     }
 }

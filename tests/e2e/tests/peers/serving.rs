@@ -45,16 +45,16 @@ fn response_status(to: SocketAddr, request: &[u8]) -> anyhow::Result<u16> {
 fn invalid_requests() -> Vec<(String, u16)> {
     let get = |path: &str, more: &str| format!("GET {path} HTTP/1.1\r\n{NAMES}{more}\r\n");
     let block = |object: &str, block: &str, more: &str| {
-        get(&format!("/v1/o/{object}/b/{block}"), &format!("x-ossc-role: owner\r\n{more}"))
+        get(&format!("/v2/o/{object}/b/{block}"), &format!("x-ossc-role: owner\r\n{more}"))
     };
-    let named = |names: &str| format!("GET /v1/have HTTP/1.1\r\nhost: ossc\r\n{names}\r\n");
+    let named = |names: &str| format!("GET /v2/have HTTP/1.1\r\nhost: ossc\r\n{names}\r\n");
     let many: String = (0..40).map(|number| format!("x-more-{number}: 1\r\n")).collect();
     let long = format!("x-long: {}\r\n", "a".repeat(9 << 10));
     vec![
         // Objects and blocks that do not exist.
         (block(OBJECT, "0", ""), 404),
         (block(OBJECT, "4294967295", ""), 404),
-        (get(&format!("/v1/o/{OBJECT}/digests"), ""), 404),
+        (get(&format!("/v2/o/{OBJECT}/digests"), ""), 404),
         // Invalid numbers.
         (block(OBJECT, "4294967296", ""), 400),
         (block(OBJECT, "99999999999999999999999", ""), 400),
@@ -65,19 +65,20 @@ fn invalid_requests() -> Vec<(String, u16)> {
         // Paths outside of the model.
         (block("..", "0", ""), 400),
         (block("%2e%2e%2f%2e%2e", "0", ""), 400),
-        (get("/v1/o/../../../../etc/passwd", ""), 400),
+        (get("/v2/o/../../../../etc/passwd", ""), 400),
         (get("/etc/passwd", ""), 400),
-        (get("/v1/have/../o", ""), 400),
-        (get("/v1/have\0", ""), 400),
+        (get("/v2/have/../o", ""), 400),
+        (get("/v1/have", ""), 403),
+        (get("/v2/have\0", ""), 400),
         // Violations of the protocol.
         (block(OBJECT, "0", "").replace("x-ossc-role: owner\r\n", ""), 400),
-        (get("/v1/have", "").replace("GET", "PUT"), 400),
-        (get("/v1/have", "content-length: 5\r\n") + "12345", 400),
-        (get("/v1/have", "transfer-encoding: chunked\r\n"), 400),
-        (get("/v1/gossip", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
-        (get("/v1/have", "x-ossc-address: somewhere\r\n"), 400),
-        (get("/v1/have", &many), 400),
-        (get("/v1/have", &long), 400),
+        (get("/v2/have", "").replace("GET", "PUT"), 400),
+        (get("/v2/have", "content-length: 5\r\n") + "12345", 400),
+        (get("/v2/have", "transfer-encoding: chunked\r\n"), 400),
+        (get("/v2/gossip", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
+        (get("/v2/have", "x-ossc-address: somewhere\r\n"), 400),
+        (get("/v2/have", &many), 400),
+        (get("/v2/have", &long), 400),
         ("\u{16}\u{3}\u{1} no HTTP at all\r\n\r\n".to_owned(), 400),
         // Invalid names of clusters and nodes.
         (named("x-ossc-node: stranger\r\n"), 400),
@@ -85,8 +86,8 @@ fn invalid_requests() -> Vec<(String, u16)> {
         (named(&format!("x-ossc-cluster: ossc\r\nx-ossc-node: {}\r\n", "a".repeat(5000))), 400),
         (named("x-ossc-cluster: ossc\r\nx-ossc-node: ../../n\r\n"), 400),
         (named("x-ossc-cluster: other\r\nx-ossc-node: stranger\r\n"), 403),
-        (get("/v1/have", ""), 200),
-        (get("/v1/have", "x-more: 1\r\n"), 200),
+        (get("/v2/have", ""), 200),
+        (get("/v2/have", "x-more: 1\r\n"), 200),
     ]
 }
 
@@ -98,13 +99,13 @@ fn a_node_that_polls_becomes_a_member_without_gossip() -> anyhow::Result<()> {
     // This node sends no gossip, as if all of its messages were late.
     let second = cluster.agent(1).option("--peers-discovery", "list").spawn()?;
     second.wait_for(ALL_COMPLETE)?;
-    let poll = format!("GET /v1/have HTTP/1.1\r\n{NAMES}x-ossc-address: {}\r\n\r\n", cluster.address(1));
+    let poll = format!("GET /v2/have HTTP/1.1\r\n{NAMES}x-ossc-address: {}\r\n\r\n", cluster.address(1));
     ensure!(response_status(cluster.address(0), poll.as_bytes())? == 200);
     let found = first.wait_for("peer_discovered")?;
     ensure!(found.field("address") == Some(&cluster.address(1).to_string().into()), "{}", found.line());
     // The next new node hears of it with its first poll.
     let mut stream = TcpStream::connect(cluster.address(0))?;
-    stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
+    stream.write_all(format!("GET /v2/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
     let head: Vec<_> =
         BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
     ensure!(head.contains(&format!("x-ossc-members: {}", cluster.address(1))), "{head:?}");
@@ -127,7 +128,7 @@ fn invalid_and_partial_requests_do_not_stop_peer_serving() -> anyhow::Result<()>
     let halves: Vec<_> = (0..PARTIAL_REQUESTS)
         .map(|_| {
             let mut stream = TcpStream::connect(to)?;
-            stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}").as_bytes())?;
+            stream.write_all(format!("GET /v2/have HTTP/1.1\r\n{NAMES}").as_bytes())?;
             anyhow::Ok(stream)
         })
         .collect::<anyhow::Result<_>>()?;
@@ -143,11 +144,34 @@ fn invalid_and_partial_requests_do_not_stop_peer_serving() -> anyhow::Result<()>
     Ok(())
 }
 
+#[test]
+fn nodes_of_different_protocols_are_told_to_run_the_same_release() -> anyhow::Result<()> {
+    let cluster = Cluster::new(1, Config::default(), shards(1, MIB))?;
+    let other_node = TcpListener::bind("127.0.0.1:0")?;
+    let agent = cluster.agent(0).env("OSSC_PEERS", other_node.local_addr()?.to_string()).spawn()?;
+    // The thread ends with the test process.
+    thread::spawn(move || {
+        for mut stream in other_node.incoming().map_while(Result::ok) {
+            if stream.read(&mut [0; 4096]).is_ok() {
+                stream.write_all(b"HTTP/1.1 400 \r\ncontent-length: 0\r\n\r\n").ok();
+            }
+        }
+    });
+
+    agent.wait_for("refused_by_peer")?;
+    response_status(cluster.address(0), format!("GET /v1/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
+    agent.wait_for(ALL_COMPLETE)?;
+
+    let ended = agent.terminate()?;
+    ended.expect_event("refused_by_peer", &["run the same release"])?;
+    ended.expect_event("peer_request_refused", &["run the same release"])
+}
+
 /// Id of the first object that the node has, in the form of the protocol.
 fn first_object_id(of: SocketAddr) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect(of)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(format!("GET /v1/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
+    stream.write_all(format!("GET /v2/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
     let mut reply = Vec::new();
     loop {
         let body = reply.windows(4).position(|end| end == b"\r\n\r\n").map_or(usize::MAX, |end| end + 4);
@@ -171,7 +195,7 @@ fn peer_that_reads_no_block_leaves_upload_slots_to_others_slow() -> anyhow::Resu
     first.wait_for(ALL_COMPLETE)?;
     let to = cluster.address(0);
     let request =
-        format!("GET /v1/o/{}/b/0 HTTP/1.1\r\n{NAMES}x-ossc-role: holder\r\n\r\n", first_object_id(to)?);
+        format!("GET /v2/o/{}/b/0 HTTP/1.1\r\n{NAMES}x-ossc-role: holder\r\n\r\n", first_object_id(to)?);
     let mut held = Vec::new();
     let status = loop {
         let mut stream = TcpStream::connect(to)?;

@@ -53,8 +53,8 @@ pub struct PeerAnnouncement {
     pub haves: Vec<(ObjectId, Vec<u64>)>,
     /// The zone that the node's settings name, if any. Nodes share blocks only within a zone.
     pub zone: Option<Name>,
-    /// What the node reads from the origin. Nodes that run earlier releases do not report this.
-    pub origin: Option<OriginReport>,
+    /// What the node reads from the origin.
+    pub origin: OriginReport,
 }
 
 /// The known nodes. Entries are never removed.
@@ -224,7 +224,7 @@ impl PeerTable {
         node.is_alive = true;
         node.is_silent = false;
         node.heard = Some(now);
-        node.origin = origin;
+        node.origin = Some(origin);
         node.avoids_me = announcement.avoids_receiver;
         node.breaker.on_reply();
 

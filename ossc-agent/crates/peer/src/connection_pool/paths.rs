@@ -152,7 +152,7 @@ mod tests {
             assert_eq!(found, expected);
             leases
         };
-        // An earlier release announces no addresses.
+        // The member has announced no addresses.
         expect(["eth0 10.9.0.7", "eth1 10.9.0.7"]);
         paths.set_addresses(member, vec![[10, 0, 0, 7].into(), [10, 1, 0, 7].into()]);
         expect(["eth0 10.0.0.7", "eth1 10.1.0.7"])[0].on_failure();

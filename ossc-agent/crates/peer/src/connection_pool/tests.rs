@@ -39,7 +39,7 @@ async fn bodies_arrive_whole_on_one_connection() {
             let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
             let request = OutgoingRequest {
                 to,
-                line: "POST /v1/gossip",
+                line: "POST /v2/gossip",
                 headers: &headers,
                 body: &sent,
                 wait: Duration::ZERO,
@@ -83,7 +83,7 @@ fn an_idle_connection_serves_another_runtime() {
     let pool = Arc::new(ConnectionPool::new(Arc::new(Auth::Insecure), name.clone(), name, Vec::new()));
     // The first one is idle while the second one runs.
     for runtime in &[runtime(), runtime()] {
-        let request = OutgoingRequest::get(to, "GET /v1/have", Duration::ZERO);
+        let request = OutgoingRequest::get(to, "GET /v2/have", Duration::ZERO);
         assert_eq!(runtime.block_on(pool.exchange(request)).unwrap().0.status, 200);
     }
     server.join().unwrap();
@@ -95,7 +95,7 @@ async fn refusal_between(client: &Security, server: &Security) -> Option<Refusal
     let auth = |security| Arc::new(Auth::new(security, &name, &name).unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let request =
-        OutgoingRequest::get(listener.local_addr().unwrap(), "GET /v1/have", Duration::from_secs(60));
+        OutgoingRequest::get(listener.local_addr().unwrap(), "GET /v2/have", Duration::from_secs(60));
 
     let server = auth(server);
     let serving = tokio::spawn(async move {

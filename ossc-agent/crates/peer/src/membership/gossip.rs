@@ -3,7 +3,7 @@
 //! In gossip, nodes regularly tell each other which nodes they know. A node that knows one other node therefore learns
 //! of all nodes from the first reply.
 //!
-//! chitchat normally uses UDP. Here its messages travel as `POST /v1/gossip`, on the HTTP port over which nodes
+//! chitchat normally uses UDP. Here its messages travel as `POST /v2/gossip`, on the HTTP port over which nodes
 //! exchange blocks of the model. That way they use the same authentication, and are not limited to a datagram's size.
 
 use std::collections::BTreeSet;
@@ -136,7 +136,7 @@ impl Socket for HttpSocket {
         tokio::spawn(async move {
             let request = OutgoingRequest {
                 to,
-                line: "POST /v1/gossip",
+                line: "POST /v2/gossip",
                 headers: &headers,
                 body: &body,
                 // This is not a long poll: the peer should answer at once.

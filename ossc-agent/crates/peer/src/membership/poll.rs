@@ -1,7 +1,7 @@
 //! Asks another node which blocks of the model it has.
 //!
 //! Nodes that load the same model are the *members* of a cluster, and fetch blocks from each other. A *poll* is the
-//! request `GET /v1/have` to one member. The caller decides whom to poll, and when.
+//! request `GET /v2/have` to one member. The caller decides whom to poll, and when.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) async fn poll_member(
     let address = own_address.map(|address| ("x-ossc-address", address.to_string()));
     let request = OutgoingRequest {
         headers: address.as_slice(),
-        ..OutgoingRequest::get(member, "GET /v1/have", POLL_TIMEOUT)
+        ..OutgoingRequest::get(member, "GET /v2/have", POLL_TIMEOUT)
     };
 
     let (reply, body) = pool.exchange(request).await?;

@@ -95,7 +95,6 @@ fn reports_survive_their_header() {
     for report in [OriginReport::default(), Pair::new().nodes[0].report()] {
         assert_eq!(OriginReport::from_header(&report.to_header()), Some(report));
     }
-    assert!(OriginReport::from_header("1 2 3 4 5 6 7 true later").is_some());
     for text in ["", "1", "NaN 1", "1 inf", "-1 1", "1 2 3", "1 2 3 -4 5 6 7 true"] {
         assert_eq!(OriginReport::from_header(text), None, "{text}");
     }

@@ -58,10 +58,7 @@ fn a_peer_that_reads_nothing_is_not_a_straggler_while_the_origin_throttles() {
     for is_throttled in [false, true] {
         let begin = Instant::now();
         let mut scheduler = scheduler(1.0, Settings::default(), begin);
-        let idle = PeerAnnouncement {
-            origin: Some(OriginReport::default()),
-            ..announcement("peer", vec![(OBJECT, vec![0; 2])])
-        };
+        let idle = announcement("peer", vec![(OBJECT, vec![0; 2])]);
         let peer = scheduler.on_announcement(idle, begin).unwrap();
         let now = begin + FALLBACK_TIMEOUT;
         if is_throttled {
@@ -79,7 +76,7 @@ fn a_node_owns_no_blocks_while_most_of_its_loading_peers_avoid_it() {
     let mut scheduler = scheduler(1.0, Settings::default(), now);
     let mut hear = |name, avoids_receiver, draining| {
         let load = OriginLoad { reads: 1.0, rate: if draining { 0.0 } else { 1e6 } };
-        let origin = Some(OriginReport { load, limit: None });
+        let origin = OriginReport { load, limit: None };
         let base = announcement(name, vec![(OBJECT, vec![0; 2])]);
         scheduler.on_announcement(PeerAnnouncement { avoids_receiver, draining, origin, ..base }, now);
         scheduler.refresh(now);
@@ -126,14 +123,16 @@ fn complete_node_leaves_its_share_of_the_origin_to_others() {
     let now = Instant::now();
     let mut scheduler = scheduler(2.0, Settings::default(), now);
     let mut share = |name: &str, weight, draining, haves| {
-        scheduler.on_announcement(PeerAnnouncement { weight, draining, ..announcement(name, haves) }, now);
+        let origin = OriginReport { load: OriginLoad { reads: 1.0, rate: 1e6 }, limit: None };
+        let base = announcement(name, haves);
+        scheduler.on_announcement(PeerAnnouncement { weight, draining, origin, ..base }, now);
         scheduler.origin_share()
     };
     let (all, none) = (vec![u64::MAX; 2], vec![0; 2]);
     let other = ObjectId::from_bytes([8; 16]);
     assert!((share("me", 9.0, false, vec![]) - 1.0).abs() < 1e-9, "there are no peers");
     assert!((share("a", 1.0, false, vec![(OBJECT, none.clone())]) - 2.0 / 3.0).abs() < 1e-9);
-    assert!((share("b", 5.0, true, vec![(OBJECT, none)]) - 2.0 / 8.0).abs() < 1e-9, "it may still read");
+    assert!((share("b", 5.0, true, vec![(OBJECT, none)]) - 2.0 / 8.0).abs() < 1e-9, "it still reads");
     assert!((share("b", 5.0, false, vec![(OBJECT, all.clone())]) - 2.0 / 3.0).abs() < 1e-9, "complete");
     assert!((share("c", 1.0, false, vec![(OBJECT, all), (other, vec![0])]) - 0.5).abs() < 1e-9, "not so");
     assert!((share("d", 4.0, false, vec![(other, vec![0])]) - 0.25).abs() < 1e-9, "another model");

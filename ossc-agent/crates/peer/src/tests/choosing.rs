@@ -161,10 +161,11 @@ fn blocks_that_readers_wait_for_keep_the_limit_of_the_controller() {
     let mut scheduler = node("me", 1.0, Settings { peer_slots: 0, ..roomy() }, now);
     scheduler.on_announcement(announcement("other", false), now);
     let mut blocks = (0..BLOCKS).map(|block| (FileId(0), BlockIndex(block)));
-    for slots in [3, 200] {
+    // This node has half of the slots, and its readers may exceed that part by two.
+    for (slots, reads) in [(3, 3), (200, 102)] {
         scheduler.set_origin_slots(slots);
         blocks.by_ref().take(1000).for_each(|at| _ = scheduler.claim(at, now));
-        assert_eq!(scheduler.fetches(), (slots, 0));
+        assert_eq!(scheduler.fetches(), (reads, 0));
     }
 }
 
@@ -172,8 +173,7 @@ fn blocks_that_readers_wait_for_keep_the_limit_of_the_controller() {
 fn readers_have_reads_beyond_the_part_of_their_node() {
     let now = Instant::now();
     let mut scheduler = node("me", 1.0, Settings { origin_slots: 8, peer_slots: 0, ..roomy() }, now);
-    let origin = Some(crate::origin_limit::OriginReport::default());
-    scheduler.on_announcement(PeerAnnouncement { origin, ..announcement("other", false) }, now);
+    scheduler.on_announcement(announcement("other", false), now);
     (0..100).for_each(|block| _ = scheduler.claim((FileId(0), BlockIndex(block)), now));
     assert_eq!((scheduler.max_origin_reads(), scheduler.fetches().0), (4, 6));
 }
@@ -181,9 +181,9 @@ fn readers_have_reads_beyond_the_part_of_their_node() {
 #[test]
 fn the_look_ahead_has_room_for_all_reads_of_the_controller() {
     let now = Instant::now();
-    let mut scheduler = node("me", 1.0, Settings { origin_slots: 300, max_speculative: 0, ..roomy() }, now);
+    let mut scheduler = node("me", 1.0, Settings { origin_slots: 600, max_speculative: 0, ..roomy() }, now);
     scheduler.on_announcement(announcement("other", false), now);
-    // The two nodes own about as many blocks of the first window.
+    // The two nodes divide the slots, and own about as many blocks of the first window.
     let own = pick_blocks(&mut scheduler, 400, now).len();
     assert!((250..=300).contains(&own), "{own}");
 }
