@@ -192,9 +192,9 @@ fn compare(cluster: &Cluster, agents: &[Agent]) -> anyhow::Result<()> {
         let port = status_client::http_address(agent)?;
         let (json, metrics) = (status_client::status(port)?, status_client::metrics(port)?);
         ensure!(number(&json, "/peers/members")? == 2 && number(&json, "/peers/quarantined")? == 0, "{json}");
-        for why in ["own", "stand_in", "escape", "alone", "again"] {
+        for why in ["owner", "backup", "fallback", "no_peers", "refetch"] {
             let bytes = number(&json, &format!("/peers/bytes/{why}"))?;
-            let metric = metrics.get(&format!("ossc_peer_origin_bytes_total{{why=\"{why}\"}}"));
+            let metric = metrics.get(&format!("ossc_peer_origin_read_bytes_total{{reason=\"{why}\"}}"));
             #[expect(clippy::cast_precision_loss, reason = "far below 2^52")]
             let same = metric.copied() == Some(bytes as f64);
             ensure!(same, "{why}: {bytes} and {metric:?}");
