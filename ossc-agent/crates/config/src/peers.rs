@@ -123,6 +123,15 @@ fn seeds(texts: &[String], port: u16) -> Result<Vec<String>, Error> {
 
 /// Normalizes one address to `HOST:PORT`.
 fn parse_seed(word: &str, default_port: u16) -> Result<String, Error> {
+    // The text before an `@` may be a password, so it is not quoted.
+    if let Some((_, host)) = word.rsplit_once('@') {
+        return Err(Error::invalid_value(
+            "peers",
+            host,
+            "write HOST or HOST:PORT, without a user or password",
+        ));
+    }
+
     let seed = word.split_once("://").map_or(word, |(_, rest)| rest).trim_end_matches([']', '/']);
     let seed = seed.trim_start_matches('[');
     // The lines above strip the scheme, and the brackets of a list such as `[a, b]`. But they also strip the `[` of an
@@ -273,6 +282,12 @@ mod tests {
         );
         let error = seeds_of("node-a:x\nnode-b:2").unwrap_err().to_string();
         assert!(error.contains("node-a") && !error.contains("node-b"), "{error}");
+    }
+
+    #[test]
+    fn a_seed_with_a_password_is_refused_without_it() {
+        let error = seeds_of("http://user:hush@node-a:1").unwrap_err().to_string();
+        assert!(error.contains("node-a") && !error.contains("hush"), "{error}");
     }
 
     #[test]
