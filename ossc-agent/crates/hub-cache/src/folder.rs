@@ -2,7 +2,7 @@
 //!
 //! The client library of a hub such as Hugging Face keeps a cache, for example in `~/.cache/huggingface/hub`. ossc puts
 //! a model's files there. The client must still be able to change them, so new entries receive the owner, group and
-//! mode that the client would give them.
+//! mode that the client would give them. The umask decides who may read an entry.
 //!
 //! This process may run as root, so a user's symbolic link must not redirect its writes. No symbolic link inside the
 //! model's folder is followed. The path to that folder may contain a user's link, but only if that user may write in
@@ -33,14 +33,11 @@ use ossc_sys::{file, small_file, user_path};
 const SETGID: u32 = 0o2000;
 const STICKY: u32 = 0o1000;
 const OWNER_WRITE: u32 = 0o200;
+const GROUP_READ: u32 = 0o040;
 const GROUP_WRITE: u32 = 0o020;
-const GROUP_ALL: u32 = 0o070;
+const OTHERS_READ: u32 = 0o004;
 const OTHERS_WRITE: u32 = 0o002;
 const PERMISSIONS: u32 = 0o7777;
-/// The minimum modes of the folders and files that root creates. They apply regardless of root's umask, which could
-/// otherwise deny access to the user who runs the inference engine.
-const FOLDER_MODE: u32 = 0o755;
-const FILE_MODE: u32 = 0o644;
 /// The size limit in bytes of a file that contains a commit or a revision (PATH_MAX, limits.h).
 const MAX_TEXT_BYTES: u64 = 4096;
 /// The maximum depth to which [`Folder::walk`] descends. Each level takes stack space and descriptors, and the user
@@ -185,9 +182,7 @@ impl Folder {
         let to = self.path_of(name);
         fs::create_dir(&from)?;
 
-        let prepared = self
-            .find(&temporary)
-            .and_then(|created| self.give(&created.file, self.added_bits(FOLDER_MODE, GROUP_ALL)?));
+        let prepared = self.find(&temporary).and_then(|created| self.give_new(&created.file));
         let renamed = prepared.and_then(|()| rename_to_new(&from, &to));
         if renamed.is_err() {
             // The caller needs the first error, not that of the cleanup.
@@ -204,15 +199,13 @@ impl Folder {
         Ok((folder, path))
     }
 
-    /// The permission bits that root adds to the mode of a new entry.
+    /// Gives an entry that root has created in this folder to the cache's user.
     ///
-    /// These are `mode`, plus `group_bits` if several users may write in this folder (see [`Self::team_bits`]). No
-    /// bits are added if the process already has the user's umask.
-    fn added_bits(&self, mode: u32, group_bits: u32) -> io::Result<u32> {
-        if self.has_user_umask {
-            return Ok(0);
-        }
-        Ok(mode | self.team_bits(group_bits)?)
+    /// Root's umask seldom lets a group write. So in a shared folder, the users who may read the entry may also write
+    /// it. Nothing is added if the process has the user's umask.
+    fn give_new(&self, entry: &File) -> io::Result<()> {
+        let shared_bits = if self.has_user_umask { 0 } else { self.team_bits(GROUP_WRITE)? };
+        self.give(entry, shared_bits & !bits_of_non_readers(&entry.metadata()?))
     }
 
     /// Returns the permission bits that a new entry needs in a shared folder.
@@ -275,7 +268,15 @@ impl Folder {
         change_owner(entry, user, group)
     }
 
-    /// Gives a loaded file the owner and the mode that a new file in this folder would have.
+    /// Whether [`Self::give`] would reveal a file to a user who cannot read it yet.
+    pub(super) fn would_reveal(&self, file: &fs::Metadata) -> io::Result<bool> {
+        let (user, _) = self.owner_of_new()?;
+        let changes_owner = user.is_some_and(|user| user.as_raw() != file.uid());
+        Ok(changes_owner && file.mode() & OTHERS_READ == 0)
+    }
+
+    /// Gives a loaded file the owner and the mode that a new file in this folder would have. Users who cannot read the
+    /// file get no permission, because the load may have had a stricter umask than this process.
     ///
     /// To find the mode, this creates a test file in `model`, which is the model's top folder. If this process is
     /// killed, the test file therefore never remains in a snapshot, where programs would take it for a file of the
@@ -286,7 +287,8 @@ impl Folder {
         let (test_file, path) = model.new_file()?;
         fs::remove_file(path)?;
 
-        change_mode(entry, test_file.metadata()?.mode() & PERMISSIONS)?;
+        let new_mode = test_file.metadata()?.mode() & PERMISSIONS;
+        change_mode(entry, new_mode & !bits_of_non_readers(&entry.metadata()?))?;
         self.give(entry, 0)
     }
 
@@ -302,7 +304,7 @@ impl Folder {
         let path = self.temporary()?;
         let file = File::create_new(&path)?;
         if is_privileged() {
-            self.give(&file, self.added_bits(FILE_MODE, GROUP_WRITE)?)?;
+            self.give_new(&file)?;
         }
         Ok((file, path))
     }
@@ -445,6 +447,13 @@ impl Folder {
         }
         Ok(())
     }
+}
+
+/// All permission bits of the group if it cannot read an entry, and those of other users if they cannot.
+fn bits_of_non_readers(entry: &fs::Metadata) -> u32 {
+    let of_group = if entry.mode() & GROUP_READ == 0 { Mode::S_IRWXG } else { Mode::empty() };
+    let of_others = if entry.mode() & OTHERS_READ == 0 { Mode::S_IRWXO } else { Mode::empty() };
+    (of_group | of_others).bits()
 }
 
 /// Renames an entry, unless the new name is taken.

@@ -38,9 +38,17 @@ use ossc_base::{Object, error_chain};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles, STATE_DIR, Staging};
 use ossc_spec::{Hub, HubCache};
 
-/// Mode bits (inode(7)). The files of a load are read-only until they are handed over.
+/// A mode bit (inode(7)). The files of a load are read-only until they are handed over.
 const OWNER_WRITE: u32 = 0o200;
-const OTHERS_READ: u32 = 0o004;
+
+/// How this process knows that a file in the model directory is a file of the model.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Evidence {
+    /// The file belongs to its own load.
+    OwnLoad,
+    /// A record says so, which the cache's user could have written.
+    Record,
+}
 
 /// Hands a complete file over to its place in the cache. The file must already have its final name in the model
 /// directory.
@@ -57,7 +65,7 @@ pub fn place_file(cache: &HubCache, file: &ossc_modeldir::File) -> Result<bool> 
 
     change(cache, |folder| {
         let object = file.object();
-        place(folder, cache, object, &*file.open()?)?;
+        place(folder, cache, object, &*file.open()?, Evidence::OwnLoad)?;
         // Remove the clients' unfinished downloads of this blob. No client would remove them now that it exists.
         remove_partial_files(cache, object, BlobLock::NotHeld);
 
@@ -99,7 +107,13 @@ pub fn unstage(cache: &HubCache, file: &ossc_modeldir::File) -> Result<()> {
 }
 
 /// Puts `file` at the object's destination in the cache. If a client has already created that blob, the blob stays.
-fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io::Result<()> {
+fn place(
+    folder: &Folder,
+    cache: &HubCache,
+    object: &Object,
+    file: &File,
+    evidence: Evidence,
+) -> io::Result<()> {
     let destination = paths::destination(cache, object)?;
     let (parent, path) = folder.parent_of(&destination)?;
 
@@ -114,10 +128,9 @@ fn place(folder: &Folder, cache: &HubCache, object: &Object, file: &File) -> io:
 
     let metadata = file.metadata()?;
     // Give the file the owner and the mode of a new file in the cache. But the user may have put a different file into
-    // the model directory, such as a hard link to somebody else's file. So do this only if the file has a single name
-    // and everybody can already read it.
-    let is_world_readable = metadata.mode() & OTHERS_READ != 0;
-    if metadata.nlink() == 1 && is_world_readable {
+    // the model directory, such as a hard link to somebody else's file, which must not become the user's.
+    let may_give = evidence == Evidence::OwnLoad || !parent.would_reveal(&metadata)?;
+    if metadata.nlink() == 1 && may_give {
         parent.give_file(file, folder)?;
     }
 
@@ -428,7 +441,7 @@ fn settle_record(folder: &Folder, cache: &HubCache, record: &FileRecord) -> io::
     // the file, the file is complete but was never placed.
     let awaits_placing = cache.hub == Hub::HuggingFace && is_complete && !was_placed;
     if awaits_placing || folder.target_of(&destination).as_ref() == Some(&staged) {
-        place(folder, cache, object, &file)?;
+        place(folder, cache, object, &file, Evidence::Record)?;
         remove_partial_files(cache, object, BlobLock::NotHeld);
     }
 

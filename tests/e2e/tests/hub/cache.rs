@@ -155,6 +155,29 @@ fn a_team_shares_its_cache() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_strict_umask_leaves_the_model_to_the_user_alone_also_in_a_cache_that_is_open_to_all()
+-> anyhow::Result<()> {
+    let site = site()?;
+    fs::create_dir(cache(&site))?;
+    chown(cache(&site), Some(user::ID), Some(user::ID))?;
+    fs::set_permissions(cache(&site), Permissions::from_mode(0o777))?;
+    let strict = ["sh", "-c", r#"umask 077; exec "$@""#, "sh"];
+
+    for by_root in [true, false] {
+        if by_root {
+            load(&site, &agent(&site).wrapped_by(strict))?;
+        } else {
+            expect(&download(&site, &[&strict[..], &user::SETPRIV].concat())?.output()?, exit::OK)?;
+        }
+        let script = r#"cd "$0"; find blobs refs snapshots ! -type l -printf '%y %U %m\n' | sort -u"#;
+        let modes = shell(script, &folder(&site))?;
+        ensure!(modes == "d 65534 700\nf 65534 600", "{modes}");
+        shell(r#"rm -r "$0""#, &folder(&site))?;
+    }
+    Ok(())
+}
+
+#[test]
 fn the_user_removes_or_continues_a_load_that_ended_early() -> anyhow::Result<()> {
     let remove = "from huggingface_hub import scan_cache_dir as scan; [repo] = scan().repos
 scan().delete_revisions(*[revision.commit_hash for revision in repo.revisions]).execute()";
