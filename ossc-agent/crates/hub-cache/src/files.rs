@@ -28,6 +28,7 @@ use super::partial_files::BlobLock;
 use super::placement::Listed;
 use super::reference::{self, Reference};
 use super::stale_files::{self, LoadedFiles};
+use super::tree::{self, Tree};
 use super::{leftovers, links, model_dir, partial_files, paths, placement};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, error_chain};
@@ -59,6 +60,8 @@ pub struct HubFiles {
     client: HubClient,
     /// Whether the chosen files include no weights. The snapshot then is not a usable model.
     lacks_weights: bool,
+    /// All files of the commit, if Hugging Face has listed them.
+    tree: Option<Tree>,
 }
 
 impl HubFiles {
@@ -110,8 +113,10 @@ impl HubFiles {
         // does not depend on a program.
         let lacks_weights =
             spec.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
+        let listed = listing.objects.iter().chain(&listing.excluded);
+        let tree = (cache.hub == Hub::HuggingFace).then(|| Tree::new(&commit, listed));
         let mut hub =
-            Self { last_commits, client: program_client, lacks_weights, ..Self::new(cache, commit) };
+            Self { last_commits, client: program_client, lacks_weights, tree, ..Self::new(cache, commit) };
         hub.exclude_downloaded(&mut listing.objects, &mut listing.excluded);
 
         if program_client.is_online() {
@@ -148,6 +153,7 @@ impl HubFiles {
             last_commits: Index::new(),
             client: HubClient::None,
             lacks_weights: false,
+            tree: None,
         }
     }
 
@@ -451,6 +457,9 @@ impl HubFiles {
         self.remove_outdated(model)?;
         if !is_complete {
             self.remember_reference()?;
+            if let Some(tree) = &self.tree {
+                paths::change(&self.cache, |folder| tree.keep_spare(folder))?;
+            }
         }
 
         // Show the index first and the configuration last, so that no engine starts before all files are shown.
@@ -495,19 +504,18 @@ impl HubFiles {
         Some(locks)
     }
 
-    /// Shows one complete file of a download in the cache, under its own name and the names of its duplicates.
+    /// Puts one complete file of a download into the cache.
+    ///
+    /// Only [`Self::show`] links the blobs into the snapshot, because an offline client would take the snapshot of an
+    /// interrupted download for the whole model.
     pub fn show_file(&self, file: &File) -> Result<()> {
-        let object = file.object();
         if placement::place_file(&self.cache, file)? {
             // The file is now in its place in the cache, so it no longer needs its name in the model directory.
-            placement::unstage(&self.cache, file)?;
+            placement::unstage(&self.cache, file)
         } else {
             // A model in memory stays in the model directory, so the cache can only link to it.
-            links::link_staged(&self.cache, object)?;
+            links::link_staged(&self.cache, file.object())
         }
-
-        let duplicates = self.duplicates.iter().filter(|duplicate| duplicate.etag == object.etag);
-        self.link_snapshot(duplicates.chain([object]))
     }
 
     /// Links these objects into the snapshot.
@@ -579,6 +587,7 @@ impl HubFiles {
             |object: &Object| Some((object.name.clone(), self.last_commits.get(&object.name)?.clone()));
         let updated = paths::change(cache, |folder| {
             index::add(folder, all_objects().filter_map(index_entry))?;
+            tree::withdraw(folder, commit)?;
             reference::set_commit(folder, cache, commit, self.reference())?;
             if cache.hub == Hub::ModelScope && is_complete(loaded) {
                 stale_files::end_update(folder)?;

@@ -33,6 +33,7 @@ mod paths;
 mod placement;
 mod reference;
 mod stale_files;
+mod tree;
 
 pub use self::blob_locks::BlobLocks;
 pub use self::contents::{Contents, copy_cached_files, link_from_other_repository};

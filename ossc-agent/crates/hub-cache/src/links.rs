@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 
 use super::folder::{Existing, Folder};
-use super::paths::{self, BLOBS, LOADED, cached_commit, change};
+use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, change};
+use super::tree;
 use crate::error::Result;
 use ossc_base::Object;
 use ossc_spec::{Hub, HubCache, is_commit};
@@ -23,9 +24,24 @@ use ossc_spec::{Hub, HubCache, is_commit};
 /// Removes the dangling links whose target is a blob or a file of the model directory. Clients treat such links as
 /// signs of a damaged cache.
 pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
-    remove_links(folder, |_, target, is_broken| {
+    // The links must go even if the disk is too full for the tree.
+    let shown = tree::show_if_partial(folder);
+    let removed = remove_links(folder, |_, target, is_broken| {
         is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
-    })
+    });
+    shown.and(removed)
+}
+
+/// Whether the snapshot of a commit has a link that leads to no file.
+pub(super) fn has_broken_link(folder: &Folder, commit: &str) -> bool {
+    let Ok(snapshot) = folder.find(&Path::new(SNAPSHOTS).join(commit)) else { return false };
+
+    let mut is_found = false;
+    let walked = snapshot.walk(Path::new(""), &mut |parent, name, _| {
+        is_found |= !leads_to_file(&parent.path_of(name));
+        Ok(())
+    });
+    walked.is_ok() && is_found
 }
 
 /// Whether a path leads to a file, or to the placeholder of a file that is still being loaded.

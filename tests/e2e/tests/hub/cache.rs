@@ -247,8 +247,8 @@ fn a_killed_download_leaves_its_complete_files_to_the_client() -> anyhow::Result
         .add(Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get).key(WEIGHTS));
     let mut running = Process::spawn(download(&site, &user::SETPRIV)?.stderr(Stdio::null()))?;
     eventually(|| {
-        let linked = shell(r#"find "$0"/snapshots -xtype f"#, &folder(&site))?;
-        ensure!(linked.lines().count() == 2 || !running.is_running()?, "{linked}");
+        let blobs = shell(r#"find "$0"/blobs -type f -links 1"#, &folder(&site))?;
+        ensure!(blobs.lines().count() == 2 || !running.is_running()?, "{blobs}");
         Ok(())
     })?;
     running.signal(Signal::SIGKILL)?;
@@ -275,6 +275,39 @@ find(sys.argv[-1], allow_patterns='*.json'); print(find(sys.argv[-1], local_file
     )?;
     expect(&download(&site, &user::SETPRIV)?.env_remove("OSSC_INCLUDE").output()?, exit::OK)?;
     verify(&site, client(&site, find)?.as_ref())
+}
+
+#[test]
+fn an_offline_client_takes_the_snapshot_of_a_commit_only_if_its_load_has_ended() -> anyhow::Result<()> {
+    let ask = "import sys; from huggingface_hub import HfApi; print(HfApi().model_info(sys.argv[-1], revision='main').sha)";
+    for is_download in [true, false] {
+        let site = site()?;
+        let commit = client(&site, ask)?;
+        let find = format!(
+            "import sys; from huggingface_hub import snapshot_download as find
+print(find(sys.argv[-1], revision='{commit}', local_files_only=True))"
+        );
+        let url = format!("hf://org/name@{commit}");
+        // The client must not miss a file that the user has left out.
+        let start = agent(&site).env("OSSC_FROM", &url).option("--exclude", MERGES);
+        let start = if is_download { start.subcommand("download").arg(url) } else { start };
+
+        let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+        let stall = site.origin().server().faults().add(stall.key(WEIGHTS));
+        let running = start.spawn()?;
+        running.wait_for(FILE_COMPLETE)?;
+        eventually(|| shell(r#"find "$0"/blobs -xtype f | grep ."#, &folder(&site)))?;
+        running.interrupt()?;
+        stall.remove();
+        let refusal = client(&site, &find).err().context("the client takes a part of the model")?.to_string();
+        let expected = if is_download { "LocalEntryNotFoundError" } else { "IncompleteSnapshotError" };
+        ensure!(refusal.contains(expected), "{refusal}");
+
+        let to_the_end = if is_download { start } else { start.arg("--exit-when-complete") };
+        to_the_end.run()?.expect_status(exit::OK)?;
+        ensure!(Path::new(&client(&site, &find)?).join(WEIGHTS).exists(), "the weights are missing");
+    }
+    Ok(())
 }
 
 #[test]
@@ -351,7 +384,7 @@ fn a_blob_with_a_wrong_byte_is_fetched_again() -> anyhow::Result<()> {
 #[test]
 fn blobs_that_a_power_loss_has_damaged_are_fetched_again() -> anyhow::Result<()> {
     let site = site()?;
-    by_download(&site)?;
+    expect(&download(&site, &user::SETPRIV)?.arg("--no-fsync").output()?, exit::OK)?;
     let snapshot = snapshot(&site)?;
     // One has a hole and one has other bytes. Both keep their times.
     let damage = format!(
