@@ -299,16 +299,18 @@ impl Cache {
         let is_replaceable = |entry: &Rc<Entry>| {
             let record = entry.copy.record();
             // A copy qualifies if it belongs to the wanted model of the chart and to no other model. It also
-            // qualifies if it has the same source and patterns, and the chart does not want it.
+            // qualifies if it has the same source and patterns, and the chart does not want it. Such a copy must be in
+            // the private folder, because the files may come with a pod's keys.
             let is_only_for_this_model = wanted
                 .model
                 .as_ref()
                 .is_some_and(|model| record.models.len() == 1 && record.models.contains(&model.name));
             let has_same_source = record.content.origin == wanted.content.origin
                 && record.content.selection == wanted.content.selection;
+            let is_private = record.subfolder().is_some();
             self.is_in_wanted_place(wanted, &record)
                 && entry.is_idle()
-                && (is_only_for_this_model || (has_same_source && !self.is_wanted(entry)))
+                && (is_only_for_this_model || (has_same_source && is_private && !self.is_wanted(entry)))
         };
         self.entries().into_iter().filter(is_replaceable).max_by_key(|entry| entry.copy.last_use())
     }

@@ -42,18 +42,20 @@ pub use self::model_copy::subfolder_of;
 pub use self::settings::Settings;
 
 use std::convert::Infallible;
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use nix::sys::stat::{Mode, umask};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use self::admission::Admission;
 use self::cache::Cache;
 use self::failover::Failover;
-use self::model_copy::ModelCopy;
+use self::model_copy::{COPIES, ModelCopy};
 use self::node_status::NodeStatus;
 use self::preload::Preloader;
 use self::publish::Publisher;
@@ -78,6 +80,8 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     // Keep the driver's memory out of core dumps, because the settings of the agents contain keys.
     ossc_sys::privileges::set_nondumpable()
         .map_err(Error::io("exclude keys from core dumps of", "the driver"))?;
+    // A pod of any user must be able to read its volume. The agents inherit the umask.
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
     create_folders(&settings)?;
     settings.install_ca_bundle()?;
     let are_settings_valid = check_or_restore(&mut settings)?;
@@ -100,6 +104,10 @@ pub async fn run(mut settings: Settings) -> Result<(), Error> {
     // The previous driver is gone. This driver is not ready again until the kubelet has accepted it.
     is_ready.send_replace(false);
     save_settings(settings);
+    // The files of a copy are readable for every user, so this folder alone keeps out the node's other users.
+    for folder in settings.folders() {
+        create_private(&folder.join(COPIES))?;
+    }
 
     let listen = |kind| signal(kind).map_err(Error::io("receive signals for", "the driver"));
     let mut terminate = listen(SignalKind::terminate())?;
@@ -180,19 +188,14 @@ fn save_settings(settings: &Settings) {
 }
 
 fn create_folders(settings: &Settings) -> Result<(), Error> {
-    for folder in [settings.run_dir(), settings.state_dir()] {
-        // The parent folders must be accessible to all users, because pods that mount a model by its host path reach
-        // it through them.
-        if let Some(parent) = folder.parent() {
-            ossc_sys::file::create_public_dirs(parent, |_| ()).map_err(Error::io("create", &folder))?;
-        }
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&folder)
-            .map_err(Error::io("create", &folder))?;
-    }
-    Ok(())
+    create_private(&settings.run_dir())?;
+    create_private(&settings.state_dir())
+}
+
+/// Creates a folder that only root may enter, or closes an existing one. Its parents are shared with other agents.
+fn create_private(folder: &Path) -> Result<(), Error> {
+    fs::create_dir_all(folder).map_err(Error::io("create", folder))?;
+    fs::set_permissions(folder, Permissions::from_mode(0o700)).map_err(Error::io("set the mode of", folder))
 }
 
 /// Waits until no other driver of this name runs on the node, and returns the lock that keeps others out.

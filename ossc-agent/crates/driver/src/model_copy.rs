@@ -14,7 +14,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -25,9 +25,9 @@ use super::Error;
 use super::agent_spec::{AgentSpec, Content};
 use super::settings::{RUN_DIR, Settings};
 use ossc_modeldir::{STATE_DIR, model_link};
-use ossc_sys::file::{create_public_dirs, ignore_missing, replace};
+use ossc_sys::file::{ignore_missing, replace};
 
-/// Name of the hidden directory that contains the copies.
+/// Name of the hidden directory that contains the copies. Only root may enter it.
 pub(super) const COPIES: &str = ".copies";
 /// Name of the subfolder of a copy that contains the model's files.
 const FILES: &str = "files";
@@ -90,6 +90,21 @@ impl Record {
     pub(super) fn is_laid_out(&self) -> bool {
         self.dir.join(STATE_DIR).exists()
     }
+
+    /// Stores the record. That of a complete copy is synced, because the driver finds no copy without its record.
+    fn write(&self, path: &Path) -> Result<(), Error> {
+        if self.percent < 100 {
+            return write_json(path, self);
+        }
+
+        let write_synced = |new: &Path| {
+            let mut file = File::create(new)?;
+            file.write_all(&serde_json::to_vec_pretty(self)?)?;
+            file.sync_all()
+        };
+        let sync_name = |()| File::open(path.with_file_name(""))?.sync_all();
+        replace(path, write_synced).and_then(sync_name).map_err(Error::io("write", path))
+    }
 }
 
 /// A copy, together with the paths of the files in which the driver stores its state.
@@ -132,7 +147,7 @@ impl ModelCopy {
     /// Records a new copy.
     pub(super) fn create(settings: &Settings, id: &str, record: Record) -> Result<Self, Error> {
         let copy = Self::new(settings, id, record);
-        write_json(&copy.record_file, &copy.record())?;
+        copy.record().write(&copy.record_file)?;
         Ok(copy)
     }
 
@@ -165,7 +180,7 @@ impl ModelCopy {
 
         change(&mut record);
         if record != *self.record.borrow() {
-            write_json(&self.record_file, &record)?;
+            record.write(&self.record_file)?;
             self.set_last_use(last_use);
             self.record.replace(record);
         }
@@ -231,7 +246,7 @@ impl ModelCopy {
             }
 
             if let Some(parent) = link.parent() {
-                create_public_dirs(parent, |_| ()).map_err(Error::io("link", &link))?;
+                fs::create_dir_all(parent).map_err(Error::io("link", &link))?;
             }
             replace(&link, |new| symlink(target, new)).map_err(Error::io("link", &link))?;
         }
