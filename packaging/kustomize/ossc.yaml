@@ -308,7 +308,7 @@ spec:
   policyName: ossc-ossc-own-node
   validationActions: [Deny]
 ---
-# Blocks are sent unencrypted, and the metrics have names of files and programs.
+# Only the drivers need the ports of peers, and the metrics have names of files and programs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

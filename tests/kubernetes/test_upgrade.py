@@ -21,8 +21,6 @@ class Upgrade(ClusterTest):
 
     def upgrade(self, installed: Release, *options: str) -> None:
         """Changes the chart and the image, and no other value."""
-        if installed.lacks_driver:
-            del installed.values["volumes"]
         installed.previous = False
         installed.values["image"]["tag"] = "new"
         installed.helm("upgrade", *options)
@@ -38,8 +36,7 @@ class Upgrade(ClusterTest):
         for pod, model in old:
             pod.expect(model)
         before = server.sent()
-        # With this option, the new chart does not get its own defaults.
-        self.upgrade(installed, "--reuse-values")
+        self.upgrade(installed, "--reset-then-reuse-values")
         new = [(reader.start(claim(model), node), model) for model in (disk, memory) for node in USED]
         new.append((reader.start(reader.volume(disk)), disk))
         for pod, model in new:

@@ -48,7 +48,6 @@ defaults:
   inMemory: false # keep the model in memory instead of in the folder
   copy: false # of a model in memory: keep a copy in the folder, for the next start
   config: {} # further settings, with the keys of docs/reference/configuration.md, such as {exclude: ["*.bin"]}
-  hostPathClaims: false # keeps the claims of chart 0.1.0 for tools that only render the chart, such as Argo CD
   # Of the driver's pod, which runs all loads of its node. Without requests, it asks for little and is system-node-critical.
   priorityClassName: ""
   requests: {} # such as {cpu: "2", memory: 256Mi}
@@ -65,8 +64,8 @@ credentials:
   accessKeySecret: ""
   token: "" # of Hugging Face or ModelScope, for private and gated models
 
-# The nodes of a model share its blocks, so that its store is read about once. They know each other by a key. The chart
-# makes one, unless you name a secret with the key `psk`. Tools that only render the chart, such as Argo CD, need that.
+# The nodes of a model share its blocks, so that its store is read about once. They know each other by a key, and use TLS.
+# The chart makes the key, unless you name a secret with the entry `psk`. Tools that only render the chart, such as Argo CD, need that.
 peers:
   enabled: true
   existingSecret: ""

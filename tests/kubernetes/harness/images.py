@@ -90,14 +90,3 @@ def busybox() -> None:
 
 def agent(names: list[str], program: Path) -> None:
     build(names, program, lambda root: add_agent(root, program), {"Entrypoint": ["ossc-agent", "supervise"]})
-
-
-def tools(name: str) -> None:
-    """An image with a shell and curl, which the chart of 0.1.0 needs."""
-    curl = Path("/usr/bin/curl")
-
-    def fill(root: Path) -> None:
-        add_busybox(root)
-        add_program(root, curl, "curl")
-
-    build([name], curl, fill, {})

@@ -126,27 +126,16 @@ class Release:
             "credentials": {"accessKeyId": store.KEY[0], "accessKeySecret": store.KEY[1]},
             "volumes": {"env": {"HF_ENDPOINT": store.endpoint(store.HUB_PORT)}},
         }
-        if self.lacks_driver:
-            old = {"toolsImage": "registry.test/tools:1", "defaults": {"requests": {"cpu": "50m"}}}
-            self.values = merge(self.values, old)
         self.values = merge(self.values, changes)
-
-    @property
-    def lacks_driver(self) -> bool:
-        """Whether the chart is that of 0.1.0, which has an agent for each model."""
-        return self.previous and PREVIOUS == "0.1.0"
 
     def load_images(self) -> None:
         images.agent([f"{REPOSITORY}:{tag}" for tag in TAGS], agent(self.previous))
-        if self.lacks_driver:
-            images.tools(self.values["toolsImage"])
 
     def helm(self, action: str, *options: str) -> str:
-        values = {key: value for key, value in self.values.items() if key != "volumes" or not self.lacks_driver}
-        if "metrics" in values and self.has_operator and not api.items("customresourcedefinitions"):
+        if "metrics" in self.values and self.has_operator and not api.items("customresourcedefinitions"):
             add_kinds_of_prometheus()
         chart = tree(self.previous) / "packaging/helm/ossc"
-        return run("helm", action, "ossc", chart, "-n", NAMESPACE, "--values=-", *options, stdin=json.dumps(values))
+        return run("helm", action, "ossc", chart, "-n", NAMESPACE, "--values=-", *options, stdin=json.dumps(self.values))
 
     def install(self) -> None:
         self.load_images()
@@ -166,8 +155,7 @@ class Release:
     def wait(self) -> None:
         """Waits until each node is served by the newest driver."""
         wait_until_rolled_out()
-        if not self.lacks_driver:
-            wait_for_drivers()
+        wait_for_drivers()
 
     def upgrade(self, **changes: object) -> None:
         """Returns without waiting for pods."""

@@ -263,12 +263,6 @@ fn agent_spec_for(
 
     let mut source = AgentSpec { config, env, has_identity };
     if !has_identity {
-        // The loop below sets `credentials` separately for each kind of store. Also write the general setting, in
-        // case the chart is rolled back. An agent of an earlier release then continues the download, and that agent
-        // knows only the general setting.
-        let credentials = if secret.is_empty() { "anonymous" } else { "env" };
-        source.config.insert("credentials".to_owned(), credentials.into());
-
         // Set the credentials for every kind of store, because the default `auto` would fall back to the node's cloud
         // role, which this pod must not use.
         for kind in KINDS {

@@ -23,8 +23,7 @@ use ossc_base::ByteSize;
 pub(super) const RUN_DIR: &str = "/run/ossc";
 /// The directory for the state of the agents and the driver. Unlike `RUN_DIR`, it survives a reboot.
 pub(super) const STATE_DIR: &str = "/var/lib/ossc";
-/// Default for `key_grace_hours`. It repeats the default in values.yaml, because `helm upgrade --reuse-values` does
-/// not read that file, and can therefore leave the value unset.
+/// Default for `key_grace_hours`, as in values.yaml.
 const KEY_GRACE_HOURS: u32 = 24;
 
 /// Environment variables, by name.

@@ -132,10 +132,9 @@ which Argo CD passes too, include kinds such as apps/v1/Deployment. */}}
 {{- if or (include "ossc.hasOperator" .) (and .Values.metrics.labels (not $knowsCluster)) }}true{{ end -}}
 {{- end }}
 
-{{/* The values of `volumes`. `helm upgrade --reuse-values` of chart 0.1.0 has none, not even the defaults. */}}
+{{/* The values of `volumes`, with the name of the driver. */}}
 {{- define "ossc.volumes" -}}
-{{- $defaults := dict "driverName" .Release.Name "kubeletDir" "/var/lib/kubelet" "diskBudget" "80%" "memoryBudget" "50%" }}
-{{- merge (deepCopy (.Values.volumes | default dict)) $defaults | toYaml }}
+{{- merge (deepCopy .Values.volumes) (dict "driverName" .Release.Name) | toYaml }}
 {{- end }}
 
 {{/* Places a pod on each node of the driver: those of `volumes` and of all models. */}}

@@ -40,6 +40,9 @@
 {{- if eq (dig "status" "phase" "" $volume) "Released" }}
 {{- fail (printf "model %s: its claim in namespace %s waits for the volume of an earlier claim. Run: kubectl -n %s delete pvc %s" $model.name . . $model.name) }}
 {{- end }}
+{{- if dig "spec" "hostPath" false $volume }}
+{{- fail (printf "model %s: its claim in namespace %s has a host path, which Kubernetes cannot change to a volume of the driver. Delete its pods, upgrade without its namespaces, and add them again" $model.name $namespace) }}
+{{- end }}
 {{- with dig "spec" "nodeAffinity" "required" "nodeSelectorTerms" nil $volume }}
 {{- if ne (toJson (first .)) (include "ossc.nodes" $model | fromYaml | toJson) }}
 {{- fail (printf "model %s: Kubernetes cannot change the nodeSelector of its claim in namespace %s. Give the model another name, or delete its pods, upgrade without its namespaces, and add them again" $model.name $namespace) }}
@@ -61,13 +64,20 @@
 {{- if and $model.copy (not $model.inMemory) }}
 {{- fail (printf "model %s: only a model in memory has a copy; set inMemory as well, or remove copy" .name) }}
 {{- end }}
+{{- end }}
+{{- range prepend .Values.models .Values.defaults }}
+{{- $owner := ternary (print "model " .name) "defaults" (hasKey . "name") }}
+{{- $config := .config | default dict }}
 {{- range list "from" "ossPath" "endpoint" "modelDir" "inMemory" "copyDir" }}
-{{- if hasKey $model.config . }}
-{{- fail (printf "model %s: config.%s has no effect; use the setting of the chart beside config" $model.name .) }}
+{{- if hasKey $config . }}
+{{- fail (printf "%s: config.%s has no effect; use the setting of the chart beside config" $owner .) }}
 {{- end }}
 {{- end }}
-{{- if contains "@" ($model.config.originProxy | default "") }}
-{{- fail (printf "model %s: config.originProxy has a password, which everyone could read; put it into the secret of credentials.existingSecret as OSSC_ORIGIN_PROXY" .name) }}
+{{- if hasKey $config "onChange" }}
+{{- fail (printf "%s: config.onChange has no effect, because a volume keeps its version; remove it" $owner) }}
+{{- end }}
+{{- if contains "@" ($config.originProxy | default "") }}
+{{- fail (printf "%s: config.originProxy has a password, which everyone could read; put it into the secret of credentials.existingSecret as OSSC_ORIGIN_PROXY" $owner) }}
 {{- end }}
 {{- end }}
 {{- with .Values.credentials }}

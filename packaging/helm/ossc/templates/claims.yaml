@@ -15,16 +15,11 @@ spec:
   accessModes: [ReadOnlyMany]
   persistentVolumeReclaimPolicy: Retain
   claimRef: {namespace: {{ quote $namespace }}, name: {{ quote $model.name }}}
-  {{- if or $model.hostPathClaims (lookup "v1" "PersistentVolume" "" $volume | dig "spec" "hostPath" false) }}
-  # A volume of chart 0.1.0, which Kubernetes cannot change. The link exists while the files are visible.
-  hostPath: {path: /run/ossc{{ $model.directory }}, type: Directory}
-  {{- else }}
   csi:
     driver: {{ (include "ossc.volumes" $ | fromYaml).driverName | quote }}
     volumeHandle: {{ $volume }}
     readOnly: true
     volumeAttributes: {model: {{ quote $model.name }}}
-  {{- end }}
   nodeAffinity:
     required:
       nodeSelectorTerms:

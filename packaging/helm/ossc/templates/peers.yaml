@@ -12,7 +12,7 @@ data:
   psk: {{ lookup "v1" "Secret" .Release.Namespace $name | dig "data" "psk" (randAlphaNum 64 | b64enc) }}
 {{- end }}
 ---
-# Blocks are sent unencrypted, and the metrics have names of files and programs.
+# Only the drivers need the ports of peers, and the metrics have names of files and programs.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -59,10 +59,8 @@ SETS = {
     "everything": values(
         model("qwen3", inMemory=True, copy=True, nodeSelector={"pool": "large"}, folder="/mnt/nvme"),
         model("r1", config={"exclude": ["*.bin"], "peers": {"gbps": 100}}, priorityClassName="high"),
-        model("old", hostPathClaims=True),
         volumes={"driverName": "models", "nodeSelector": {"gpu": "true"}, "diskBudget": "500Gi"}
         | {"podIdentity": {"aws": True}, "namespaceBudgets": {"*": "10%"}, "directories": ["/mnt/shared"]},
-        toolsImage="accepted/and-unused",
         defaults={"requestsAfterLoad": {"cpu": "50m"}},
         credentials=KEY,
         peers={"existingSecret": "peers"},
@@ -85,6 +83,9 @@ MISTAKES = [
     (values(model("qwen3", config={"peers": {"gpbs": 100}})), "gpbs"),
     (values(model("qwen3", config={"modelDir": "/m"})), "config.modelDir has no effect"),
     (values(model("qwen3", config={"originProxy": "http://u:p@h:1"})), "originProxy has a password"),
+    (values(defaults={"config": {"originProxy": "http://u:p@h:1"}}), "defaults: config.originProxy has a password"),
+    (values(defaults={"config": {"inMemory": True}}), "defaults: config.inMemory has no effect"),
+    (values(defaults={"config": {"onChange": "restart"}}), "config.onChange has no effect"),
     (values(volumes={"diskbudget": "1G"}), "'diskbudget' not allowed"),
     (values(volumes={"diskBudget": "much"}), "/volumes/diskBudget"),
     (values(model("qwen3"), credentials={"accessKeyId": "id"}), "belong together"),
@@ -223,11 +224,8 @@ def check_model(model, objects):
         claim = objects["PersistentVolumeClaim", namespace, model["name"]]
         volume = objects["PersistentVolume", NAMESPACE, claim["spec"]["volumeName"]]["spec"]
         assert volume["claimRef"] == {"namespace": namespace, "name": model["name"]}
-        if model.get("hostPathClaims"):
-            assert volume["hostPath"]["path"] == f"/run/ossc{folder}/{model['name']}"
-        else:
-            assert volume["csi"]["driver"] == settings["name"]
-            assert volume["csi"]["volumeAttributes"] == {"model": model["name"]}
+        assert volume["csi"]["driver"] == settings["name"]
+        assert volume["csi"]["volumeAttributes"] == {"model": model["name"]}
 
 
 def check_keeper():
