@@ -36,7 +36,7 @@ use crate::agent::download::{StopSignals, block_on, log_completion, unless_stopp
 use crate::agent::monitor::Monitor;
 use crate::error::{Error, LoadError};
 use ossc_base::env_vars::OSSC_SIDECAR_LOCK;
-use ossc_base::{ByteSize, error_chain, total_size};
+use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Config, HubClient, ModelSettings, WaitMode};
 use ossc_load::Plan;
 use ossc_load::download::{DownloadObserver, Target, download_from};
@@ -126,8 +126,8 @@ impl IdleLine {
 
 /// Runs the loader under the lock until the takeover, a signal, or a shortage of disk space.
 ///
-/// The model must not take the space that the engine's image needs. So if space runs short, a model that this sidecar
-/// has created is removed again. That can still happen after the loader has exited.
+/// The model must not take the space that the engine's image needs. So if space runs short, the sidecar gives up a
+/// model that it has created. That can still happen after the loader has exited.
 async fn supervise_loader(
     lock_path: &Path,
     config: &Config,
@@ -143,7 +143,7 @@ async fn supervise_loader(
         return Ok(());
     }
 
-    // This is `None` if the model will never be removed, for example because its folder already has files.
+    // This is `None` if the model will never be given up, for example because its folder already has files.
     let new_model = NewModel::find(config, lock_path)?;
     let is_space_short = || new_model.as_ref().is_some_and(NewModel::is_space_short);
 
@@ -270,11 +270,8 @@ impl DownloadObserver for Observer {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         let spec = plan.spec();
         let model_dir = plan.destination.model_dir();
-        let missing_objects =
-            plan.listing.objects.iter().filter(|object| !model_dir.join(&object.name).exists());
-        let missing = total_size(missing_objects);
 
-        space::check(spec.copy_rule, model_dir, missing)
+        space::check(spec.copy_rule, model_dir, space::bytes_needed(plan))
             .map_err(|reason| LoadError::NoCopy { model_dir: model_dir.to_owned(), reason })?;
 
         tracing::info!(
@@ -282,7 +279,7 @@ impl DownloadObserver for Observer {
             event = "sidecar_load_started",
             "loading {} ({}) until the program's `run` takes over",
             spec.url(),
-            ByteSize(missing)
+            ByteSize(plan.bytes_to_fetch())
         );
         Ok(())
     }

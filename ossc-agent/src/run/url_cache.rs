@@ -10,3 +10,5 @@ pub(crate) mod download;
 pub(crate) mod entries;
 pub(super) mod placement;
 pub(super) mod version;
+
+pub(super) use self::dirs::BLOCK_BYTES;

@@ -5,24 +5,43 @@
 //! and keeps checking until `ossc-agent run` in the engine's container takes over.
 //!
 //! A part of the disk, the *reserve*, must stay free, because the kubelet otherwise evicts pods. If the space runs
-//! short, the sidecar removes the model. The engine's `run` then chooses between the disk and memory, as it would
-//! without a sidecar.
+//! short, the sidecar stops, and removes the model. The engine's `run` then chooses between the disk and memory, as it
+//! would without a sidecar. A model in a hub's cache stays, because no lock shows whether another pod is reading it.
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::run::url_cache::entries;
+use crate::run::url_cache::{BLOCK_BYTES, entries};
+use ossc_base::total_size;
 use ossc_config::{Config, CopyRule};
+use ossc_load::Plan;
 use ossc_load::disk_copy::{NoCopy, RESERVE_PERCENT};
-use ossc_modeldir::{STATE_DIR, UsageLock, VersionLock, recorded_objects};
+use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock, VersionLock, recorded_objects};
 use ossc_sys::file::{FreeSpace, ignore_missing};
+use ossc_sys::file_tree::FileTree;
 
 /// The extension of a marker file, which lies beside the sidecar's lock file.
 ///
 /// The marker records that the model's folder was empty before this pod. A restarted sidecar could not tell that
 /// otherwise, because the folder then contains the sidecar's own download.
 const MARKER_EXTENSION: &str = "new-folder";
+
+/// The bytes of the disk that the load will take beyond those that it has already.
+///
+/// The incomplete files of an interrupted load usually have the space for their missing blocks, too.
+pub(super) fn bytes_needed(plan: &Plan<'_>) -> u64 {
+    let model_dir = plan.destination.model_dir();
+    let missing = plan.listing.objects.iter().filter(|object| !model_dir.join(&object.name).exists());
+
+    // A first load has no such folder.
+    let mut incomplete = FileTree::default();
+    incomplete.add(&model_dir.join(STATE_DIR).join(INCOMING_DIR), |_| false).ok();
+    let taken: u64 = incomplete.files.iter().map(|(_, file)| file.blocks() * BLOCK_BYTES).sum();
+
+    total_size(missing).saturating_sub(taken).min(plan.bytes_to_fetch())
+}
 
 /// Fails if `--disk-copy` does not allow writing the `missing` bytes to the disk.
 ///
@@ -84,9 +103,18 @@ impl<'a> NewModel<'a> {
         !keeps_reserve(self.folder, 0)
     }
 
-    /// Removes the model, and logs the result. The process that downloads the model must have exited.
+    /// Removes the model if that is safe, and logs the result. The process that downloads the model must have exited.
     pub(super) fn give_up(&self) {
         let folder = self.folder.display();
+        if self.config.hub_cache.is_some() {
+            tracing::warn!(
+                event = "sidecar_stopped",
+                "less than {RESERVE_PERCENT} % of the disk is free, so the sidecar loads no more into {folder}; \
+                 hint: use a larger disk, or --disk-copy on to fill that space too"
+            );
+            return;
+        }
+
         match self.remove() {
             Ok(()) => tracing::warn!(
                 event = "sidecar_model_removed",
@@ -109,11 +137,6 @@ impl<'a> NewModel<'a> {
         let model_dir = &self.config.files.model_dir;
         if UsageLock::is_held(model_dir) || VersionLock::is_any_in_use(model_dir) {
             return Err(io::Error::other("it is in use"));
-        }
-
-        // In a hub's cache, the folder belongs to this model alone.
-        if self.config.hub_cache.is_some() {
-            return ignore_missing(fs::remove_dir_all(self.folder));
         }
 
         // Another container may have put files of its own into a model directory, so remove only the loaded ones.

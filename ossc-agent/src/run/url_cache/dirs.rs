@@ -42,7 +42,7 @@ use ossc_sys::procfs;
 /// The mode of each folder.
 const PRIVATE_MODE: u32 = 0o700;
 /// The unit of `st_blocks` (stat(2)).
-pub(super) const BLOCK_BYTES: u64 = 512;
+pub(in crate::run) const BLOCK_BYTES: u64 = 512;
 /// The name of the file that contains the URL, in the URL's folder.
 ///
 /// A process locks this file while it changes the directories beside it. The file's modification time records when a

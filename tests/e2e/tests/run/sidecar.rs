@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::ensure;
 use e2e::agent::{Agent, AgentCommand, TIMEOUT, exit};
 use e2e::events::named;
+use nix::sys::statvfs::statvfs;
 
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, wait_for_partial_load};
 use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
@@ -152,12 +153,11 @@ fn stored_weights(machine: &Machine) -> anyhow::Result<String> {
 
 #[test]
 fn a_sidecar_removes_its_model_when_the_image_needs_the_space() -> anyhow::Result<()> {
-    for place in ["url", "hub", "directory"] {
-        let machine = if place == "hub" { Machine::with_hub(&[])? } else { machine()? };
+    for place in ["url", "directory"] {
+        let machine = machine()?;
         let model_dir = machine.site.model_dir().display().to_string();
         let engine = match place {
             "url" => node(&machine, 0),
-            "hub" => machine.run().command(VLLM),
             _ => machine.run().command(["vllm", "serve", &model_dir]),
         };
         let engine = in_pod(&machine, engine).env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
@@ -178,6 +178,40 @@ fn a_sidecar_removes_its_model_when_the_image_needs_the_space() -> anyhow::Resul
         end(&machine, [sidecar])?;
     }
     Ok(())
+}
+
+#[test]
+fn a_sidecar_that_is_short_of_space_leaves_the_cache_of_a_hub_to_other_pods() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    let engine = in_pod(&machine, machine.run().command(VLLM)).env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+    let sidecar = start_sidecar(&engine)?;
+    sidecar.wait_for("download_completed")?;
+    let loaded = stored_weights(&machine)?;
+
+    fill_disk(&machine, 16 * MIB)?;
+    sidecar.wait_for("sidecar_stopped")?;
+    let left = stored_weights(&machine)?;
+    ensure!(!left.is_empty() && left == loaded, "{left}\nis not\n{loaded}");
+    end(&machine, [sidecar])
+}
+
+#[test]
+fn a_restarted_sidecar_counts_the_space_of_its_incomplete_files_once() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let engine = in_pod(&machine, node(&machine, 0)).env("KUBERNETES_SERVICE_HOST", "127.0.0.1");
+    let engine = engine.env_remove("OSSC_PEERS_KEY");
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let first = start_sidecar(&engine)?;
+    first.wait_for("files_laid_out")?;
+    first.terminate()?;
+    stall.remove();
+
+    let disk = statvfs(&machine.home())?;
+    let reserve = disk.blocks() * disk.fragment_size() * 16 / 100;
+    fill_disk(&machine, reserve + SHARD_BYTES)?;
+    let sidecar = start_sidecar(&engine)?;
+    sidecar.wait_for("download_completed")?;
+    end(&machine, [sidecar])
 }
 
 #[test]
