@@ -481,7 +481,8 @@ impl HubFiles {
 
     /// Records the state of the branch, so that it can be restored if the load ends incomplete.
     fn remember_reference(&self) -> Result<()> {
-        if self.reference() == Reference::Move {
+        // A client that moves the reference itself does so before the snapshot is complete, too.
+        if self.reference() != Reference::Unchanged {
             reference::remember(&self.cache, &self.commit)?;
         }
         // If the load creates the reference, restoring the branch means removing the reference again.
