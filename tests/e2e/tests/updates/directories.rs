@@ -369,6 +369,19 @@ fn the_cache_of_a_hub_takes_more_files_than_descriptors_slow() -> anyhow::Result
 }
 
 #[test]
+fn run_names_an_option_that_it_cannot_follow() -> anyhow::Result<()> {
+    let site = Site::with_download(&checkpoint("v1", 0))?;
+    let ended = site.run_as_user().option("--expire-time", "60").option("--memory-budget", "1G").run()?;
+    ended.expect_status(exit::OK)?;
+
+    let log = ended.log_text();
+    for option in ["--expire-time", "--memory-budget"] {
+        ensure!(log.lines().any(|line| line.contains(option) && line.contains("has no effect")), "{log}");
+    }
+    Ok(())
+}
+
+#[test]
 fn download_follows_model_dir_and_keep_edited() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     let download = site.node.agent().subcommand("download").arg(site.node.origin().path());

@@ -5,13 +5,8 @@ use std::fs;
 use nix::mount::{MsFlags, mount};
 
 use super::super::{Gating, Location, ModelFiles, StartOptions, objects_loaded_from};
-use super::scratch::{B, Kind, Mount, Scratch, blocks, fill_block, loaded, ready_blocks_are_right};
+use super::scratch::{B, Kind, Mount, Scratch, blocks, fill_block, loaded, location, ready_blocks_are_right};
 use ossc_base::Object;
-
-fn location(bucket: &str, prefix: &str) -> Location {
-    let url = format!("oss://{bucket}/{}", prefix.trim_end_matches('/'));
-    Location { bucket: bucket.to_owned(), prefix: prefix.to_owned(), url, needs_url: false }
-}
 
 fn download(scratch: &Scratch, bucket: &str, prefix: &str, objects: &[Object]) -> ModelFiles {
     let locations = vec![location(bucket, prefix)];

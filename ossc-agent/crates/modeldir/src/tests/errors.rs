@@ -48,7 +48,7 @@ fn invalid_object_names_are_rejected() {
         let objects = [blocks("good/file", 1), object(name, 5)];
         let message =
             format!("object {:?} cannot be a file below the model directory: {problem}", objects[1].key);
-        assert_rejected(&scratch, &objects, &[&message, "rename the object, or choose a path without it"]);
+        assert_rejected(&scratch, &objects, &[&message, "rename the object, or skip it with --exclude"]);
     }
     assert_rejected(
         &scratch,
@@ -56,7 +56,7 @@ fn invalid_object_names_are_rejected() {
         &[
             "objects \"models/q/a\" and \"models/q/a/b\" conflict: both have the same path on this file system, or one is a file where the \
          other needs a directory",
-            "rename one of them",
+            "rename one of them, or skip both with --exclude",
         ],
     );
     assert_rejected(

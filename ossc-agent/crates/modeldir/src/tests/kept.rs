@@ -258,7 +258,7 @@ fn what_is_not_listed_goes_out_of_sight_first_and_comes_back() {
         let scratch = loaded(kind, &shards);
         fs::write(scratch.path("notes"), "mine").unwrap();
         let one = [blocks("model", 3)];
-        let model_files = scratch.open(&one);
+        let model_files = scratch.open_folder(&one, &[]);
         assert_eq!(model_files.report().unlisted, ["1-of-2", "2-of-2", "index"]);
         assert_eq!(names(&scratch).len(), 4, "the old model is visible until the new one is published");
         model_files.publish_all().unwrap();
@@ -269,13 +269,13 @@ fn what_is_not_listed_goes_out_of_sight_first_and_comes_back() {
         assert_eq!(recorded_objects(&scratch.config.model_dir).unwrap(), one);
 
         // Back to the first model: nothing is fetched again, and the other one, which was never complete, is hidden.
-        let model_files = scratch.open(&shards);
+        let model_files = scratch.open_folder(&shards, &[]);
         assert!(model_files.files().iter().all(|file| file.is_complete()), "{kind:?}");
         model_files.publish_all().unwrap();
         assert_eq!(names(&scratch).len(), 4);
         model_files.close(|| ()).unwrap();
         drop(model_files);
-        let model_files = scratch.open(&one);
+        let model_files = scratch.open_folder(&one, &[]);
         model_files.publish_all().unwrap();
         complete(&model_files.files()[0]);
         model_files.persist().unwrap();
@@ -294,8 +294,7 @@ fn what_patterns_leave_out_stays_as_it_is() {
         let all = [blocks("config.json", 1), blocks("other", 2), blocks("weights", 2)];
         let scratch = Scratch::new(kind);
         let open = |listed: &[Object], excluded: &[Object]| {
-            let start = StartOptions { excluded: excluded.to_vec(), ..StartOptions::default() };
-            let model_files = open::open(&scratch.config, listed.to_vec(), start, BOOT).unwrap();
+            let model_files = scratch.open_folder(listed, excluded);
             model_files.publish_all().unwrap();
             model_files
         };

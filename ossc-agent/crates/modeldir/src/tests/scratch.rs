@@ -11,7 +11,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
-use super::super::{Config, Error, File, ModelFiles, StartOptions, open};
+use super::super::{Config, Error, File, Location, ModelFiles, StartOptions, open};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, ETag, Object};
 
 pub(super) const B: u64 = 2 << 20;
@@ -67,6 +67,13 @@ impl Scratch {
         ModelFiles::open_in_boot(&self.config, objects.to_vec(), boot_id)
     }
 
+    /// Opens `ModelFiles` for a listing of the whole folder, so that the files which it lacks are removed.
+    pub(super) fn open_folder(&self, listed: &[Object], excluded: &[Object]) -> ModelFiles {
+        let locations = vec![location("one", "models/q/")];
+        let start = StartOptions { locations, excluded: excluded.to_vec(), ..StartOptions::default() };
+        open::open(&self.config, listed.to_vec(), start, BOOT).unwrap()
+    }
+
     /// Opens `ModelFiles` with files that a keeper held.
     pub(super) fn open_inherited(&self, objects: &[Object], held: Vec<OwnedFd>) -> ModelFiles {
         let start = StartOptions { inherited: held, ..StartOptions::default() };
@@ -108,6 +115,11 @@ impl Drop for Mount {
     fn drop(&mut self) {
         umount2(&self.0, MntFlags::MNT_DETACH).unwrap();
     }
+}
+
+pub(super) fn location(bucket: &str, prefix: &str) -> Location {
+    let url = format!("oss://{bucket}/{}", prefix.trim_end_matches('/'));
+    Location { bucket: bucket.to_owned(), prefix: prefix.to_owned(), url, needs_url: false }
 }
 
 pub(super) fn object(name: &str, size: u64) -> Object {
