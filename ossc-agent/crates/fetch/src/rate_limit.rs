@@ -219,7 +219,7 @@ mod tests {
                             queue: 0,
                             haves,
                             zone: None,
-                            origin: None,
+                            origin: Default::default(),
                         },
                         now,
                     );
