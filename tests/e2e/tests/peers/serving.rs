@@ -66,7 +66,7 @@ fn invalid_requests() -> Vec<(String, u16)> {
         (block("..", "0", ""), 400),
         (block("%2e%2e%2f%2e%2e", "0", ""), 400),
         (get("/v2/o/../../../../etc/passwd", ""), 400),
-        (get("/etc/passwd", ""), 400),
+        (get("/etc/passwd", ""), 403),
         (get("/v2/have/../o", ""), 400),
         (get("/v1/have", ""), 403),
         (get("/v2/have\0", ""), 400),
