@@ -36,7 +36,7 @@ pub fn root() -> PathBuf {
 }
 
 /// The cargo that runs xtask, in the root of the workspace. The variables that describe the package of xtask are
-/// removed. Otherwise the build scripts that read them (that of ring) and all their dependents would be compiled again
+/// removed. Otherwise the build scripts that read them (that of aws-lc) and all their dependents would be compiled again
 /// whenever a developer switches between xtask and plain cargo.
 pub fn cargo(arguments: &[&str]) -> Command {
     like_cargo(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), arguments)

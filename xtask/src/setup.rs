@@ -41,7 +41,7 @@ const fn needs(program: &'static str, package: &'static str, purpose: &'static s
 }
 
 const TEST_DEPENDENCIES: [Dependency; 19] = [
-    needs("cc", "gcc", "links all programs and compiles the C code of ring"),
+    needs("cc", "gcc", "links all programs and compiles the C code of aws-lc"),
     needs("mkfs.ext4", "e2fsprogs", "ext4 for the reader tests"),
     needs("mkfs.xfs", "xfsprogs", "xfs for the reader tests"),
     needs("mkfs.btrfs", "btrfs-progs", "btrfs for the reader tests"),

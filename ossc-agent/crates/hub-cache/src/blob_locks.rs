@@ -21,7 +21,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::folder::Folder;
 use super::partial_files::BlobLock;
-use super::{links, partial_files, paths, placement};
+use super::{links, partial_files, paths};
 use crate::error::{Error, Result};
 use ossc_base::Object;
 use ossc_spec::HubCache;
@@ -165,16 +165,6 @@ impl BlobLocks {
         } else {
             self.held.remove(&name);
         }
-    }
-
-    /// Turns a file that the load has completed into a blob, and releases the blob's lock.
-    ///
-    /// The file must already have its final name in the model directory. The lock is released even after an error, so
-    /// that the client then fetches the file itself.
-    pub fn release_file(&mut self, file: &ossc_modeldir::File) -> Result<()> {
-        let shown = placement::show_complete(&self.cache, file);
-        self.release(file.object());
-        shown
     }
 
     /// Names of the files whose locks a client began to poll since the last call.

@@ -20,7 +20,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::blob_locks::BlobLocks;
 use super::choice::{self, exclude};
 use super::contents::{self, Contents};
 use super::index::{self, Index};
@@ -445,14 +444,8 @@ impl HubFiles {
 
     /// Shows all files of the load in the cache.
     ///
-    /// With `holds_locks`, this function also takes the client's own download locks of the incomplete files, and
-    /// returns them. The client then waits for those files instead of downloading them.
-    ///
-    /// One of three things keeps a program from reading an incomplete file too early:
-    /// - The file's name is a placeholder, a link that cannot be opened.
-    /// - A fanotify listener (the gate) blocks the read.
-    /// - This process holds the client's lock.
-    pub fn show_all(&self, model: &ModelFiles, holds_locks: bool) -> Result<Option<BlobLocks>> {
+    /// No program reads an incomplete file too early, because its name is a placeholder, or the gate blocks the read.
+    pub fn show_all(&self, model: &ModelFiles) -> Result<()> {
         let is_complete = model.is_complete();
         self.remove_outdated(model)?;
         if !is_complete {
@@ -465,18 +458,15 @@ impl HubFiles {
         // Show the index first and the configuration last, so that no engine starts before all files are shown.
         let mut files: Vec<_> = model.files().iter().collect();
         files.sort_by_key(|file| FileRole::of(file.name()));
-        let locks = if holds_locks && !is_complete { self.lock_incomplete(model) } else { None };
         for file in files {
             if file.is_complete() && file.is_visible() {
                 placement::show_complete(&self.cache, file)?;
-            } else if locks.is_none() {
-                // No lock makes the client wait, so link the cache's entry to the file in the model directory.
+            } else {
                 links::link_staged(&self.cache, file.object())?;
             }
         }
 
-        self.show(model.files())?;
-        Ok(locks)
+        self.show(model.files())
     }
 
     /// Records the state of the branch, so that it can be restored if the load ends incomplete.
@@ -490,19 +480,6 @@ impl HubFiles {
             reference::remember_absence(&self.cache, &self.commit)?;
         }
         Ok(())
-    }
-
-    /// Takes the client's locks of the incomplete files. Returns `None` if the cache does not support flock(2).
-    fn lock_incomplete(&self, model: &ModelFiles) -> Option<BlobLocks> {
-        let mut locks = BlobLocks::new(&self.cache);
-        self.commit.clone_into(&mut locks.commit);
-        // Reserve the model, so that a second `run` does not download it too, but waits until this load ends. If
-        // another process already has the reservation, continue without it.
-        locks.try_reserve();
-
-        let incomplete = model.files().iter().filter(|file| !file.is_complete());
-        locks.take(incomplete.map(|file| file.object().clone())).ok()?;
-        Some(locks)
     }
 
     /// Puts one complete file of a download into the cache.

@@ -286,7 +286,7 @@ impl Layout {
 
         let policy = spec.wait_mode.policy();
         let copy_check = check_copy(spec, &stored);
-        let placement = Placement { destination, model: stored, hub, policy, locks: None };
+        let placement = Placement { destination, model: stored, hub, policy };
 
         let (cancel_sender, cancellations) = unbounded_channel();
         let mut tick = interval(TICK);

@@ -22,7 +22,7 @@ use crate::end::{End, Rest, Version};
 use crate::error::{Error, Result};
 use crate::setback;
 use ossc_base::error_chain;
-use ossc_hub_cache::{BlobLocks, HubFiles};
+use ossc_hub_cache::HubFiles;
 use ossc_modeldir::{File, ModelFiles, PlaceholderKind};
 use ossc_preload::protocol::ColdFile;
 use ossc_spec::Policy;
@@ -35,18 +35,15 @@ pub struct Placement {
     pub(super) model: Arc<ModelFiles>,
     pub(super) hub: Option<HubFiles>,
     pub(super) policy: Policy,
-    /// The lock files that an agent holds for its incomplete files. A hub's client waits until a file's lock is
-    /// released.
-    pub(super) locks: Option<BlobLocks>,
 }
 
 impl Placement {
     /// Makes all files available to programs. The files must already be visible in the model directory.
     ///
-    /// A program that reads an incomplete file waits either at the gate, or at the lock files of its hub client.
-    pub fn show_gated(&mut self) -> Result<()> {
+    /// A program that reads an incomplete file waits at the gate.
+    pub fn show_gated(&self) -> Result<()> {
         if let Some(hub) = &self.hub {
-            self.locks = hub.show_all(&self.model, self.policy.holds_locks)?;
+            hub.show_all(&self.model)?;
         }
         Ok(())
     }
@@ -82,33 +79,12 @@ impl Placement {
         }
 
         if let Some(hub) = &self.hub {
-            // No locks are needed, because the placeholders keep the program from reading a file too early.
-            let holds_locks = false;
-            hub.show_all(&self.model, holds_locks).map_err(io::Error::other)?;
+            hub.show_all(&self.model).map_err(io::Error::other)?;
         }
 
         let with_file_of_load = |(name, id)| Some((name, Arc::clone(load.file(id)?)));
         let is_hidden = |(_, file): &(_, Arc<File>)| !file.is_visible();
         Ok(ids.into_iter().filter_map(with_file_of_load).filter(is_hidden).collect())
-    }
-
-    /// Whether this load holds the lock files for which the program's hub client waits.
-    pub fn holds_locks(&self) -> bool {
-        self.locks.is_some()
-    }
-
-    /// Returns the names of the files whose locks the program's hub client has newly begun to wait for.
-    pub fn new_demands(&mut self) -> Vec<String> {
-        self.locks.iter_mut().flat_map(BlobLocks::new_demands).collect()
-    }
-
-    /// Releases the lock of a complete file, so that the program's hub client can use the file. If this fails, the
-    /// client downloads the file itself.
-    pub fn unlock(&mut self, file: &File) -> Result<()> {
-        if let Some(locks) = &mut self.locks {
-            locks.release_file(file)?;
-        }
-        Ok(())
     }
 
     /// Opens the model's files that a hub's cache already held, and that are therefore not part of the load.
@@ -167,8 +143,7 @@ impl Placement {
 
     /// Ends the load: confirms, keeps or rolls back the new version, depending on how the load ended (`end`).
     ///
-    /// `readers` are the process ids of the programs that read the files. The locks of a hub's client are released
-    /// last.
+    /// `readers` are the process ids of the programs that read the files.
     pub(super) fn finish(self, end: End, readers: &[u32]) -> Result<()> {
         let Self { destination, model, .. } = &self;
         let (version, incomplete_files) = end.steps(self.policy.client);

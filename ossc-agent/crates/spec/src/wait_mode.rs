@@ -63,9 +63,6 @@ pub enum WaitMode {
 pub struct Policy {
     /// The client of the program.
     pub client: HubClient,
-    /// The load holds the client's lock file for each incomplete file, so that the client waits. Incomplete files do
-    /// not appear in the cache.
-    pub holds_locks: bool,
     /// Whether new files are created without reserving their disk space. If the load is killed, the hub's client
     /// downloads the files itself, and needs that space.
     pub is_sparse: bool,
@@ -86,7 +83,6 @@ impl WaitMode {
         match self {
             Self::Kernel(client) | Self::Preload(client) => Policy {
                 client,
-                holds_locks: false,
                 is_sparse: false,
                 listing_timeout: if client == HubClient::None { None } else { Some(LISTING_TIMEOUT) },
                 awaits_other_download: false,
@@ -100,12 +96,9 @@ impl WaitMode {
             Self::User => {
                 Policy { awaits_other_download: true, has_running_program: false, ..Self::Service.policy() }
             }
-            Self::DownloadLocks => Policy {
-                holds_locks: true,
-                is_sparse: true,
-                listing_timeout: None,
-                ..Self::Kernel(HubClient::Locking).policy()
-            },
+            Self::DownloadLocks => {
+                Policy { is_sparse: true, listing_timeout: None, ..Self::Kernel(HubClient::Locking).policy() }
+            }
             Self::Launcher(client) => Policy {
                 is_sparse: client != HubClient::None,
                 has_running_program: false,
@@ -124,33 +117,27 @@ mod tests {
 
     #[test]
     fn each_mode_has_its_policy() {
-        // Client, locks, sparse files, limit of the listing in seconds, waits for another download, a program runs.
+        // Client, sparse files, limit of the listing in seconds, waits for another download, a program runs.
         for (mode, expected) in [
-            (W::User, (C::None, false, false, None, true, false)),
-            (W::Service, (C::None, false, false, None, false, true)),
-            (W::Kernel(C::None), (C::None, false, false, None, false, true)),
-            (W::Kernel(C::Offline), (C::Offline, false, false, Some(10), false, true)),
-            (W::Kernel(C::Locking), (C::Locking, false, false, Some(10), false, true)),
-            (W::DownloadLocks, (C::Locking, true, true, None, false, true)),
-            (W::Preload(C::None), (C::None, false, false, None, false, true)),
-            (W::Preload(C::Locking), (C::Locking, false, false, Some(10), false, true)),
-            (W::Launcher(C::None), (C::None, false, false, None, false, false)),
-            (W::Launcher(C::Offline), (C::Offline, false, true, Some(10), false, false)),
-            (W::Launcher(C::Online), (C::Online, false, true, Some(10), false, false)),
-            (W::Sidecar(C::Locking), (C::Locking, false, false, None, true, false)),
+            (W::User, (C::None, false, None, true, false)),
+            (W::Service, (C::None, false, None, false, true)),
+            (W::Kernel(C::None), (C::None, false, None, false, true)),
+            (W::Kernel(C::Offline), (C::Offline, false, Some(10), false, true)),
+            (W::Kernel(C::Locking), (C::Locking, false, Some(10), false, true)),
+            (W::DownloadLocks, (C::Locking, true, None, false, true)),
+            (W::Preload(C::None), (C::None, false, None, false, true)),
+            (W::Preload(C::Locking), (C::Locking, false, Some(10), false, true)),
+            (W::Launcher(C::None), (C::None, false, None, false, false)),
+            (W::Launcher(C::Offline), (C::Offline, true, Some(10), false, false)),
+            (W::Launcher(C::Online), (C::Online, true, Some(10), false, false)),
+            (W::Sidecar(C::Locking), (C::Locking, false, None, true, false)),
         ] {
             let Policy {
-                client,
-                holds_locks,
-                is_sparse,
-                listing_timeout,
-                awaits_other_download,
-                has_running_program,
-                ..
+                client, is_sparse, listing_timeout, awaits_other_download, has_running_program, ..
             } = mode.policy();
             let seconds = listing_timeout.map(|timeout| timeout.as_secs());
             assert_eq!(
-                (client, holds_locks, is_sparse, seconds, awaits_other_download, has_running_program),
+                (client, is_sparse, seconds, awaits_other_download, has_running_program),
                 expected,
                 "{mode:?}"
             );
