@@ -33,7 +33,7 @@ fn with_umask(mask: &str) -> Vec<String> {
 
 fn download(site: &TestNode, mask: &str) -> AgentCommand {
     let wrapper = user::SETPRIV.map(str::to_owned).into_iter().chain(with_umask(mask));
-    site.agent().subcommand("download").arg(site.origin().path()).wrapped_by(wrapper)
+    site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir()).wrapped_by(wrapper)
 }
 
 /// The files below a folder, records included, that a third user may read.

@@ -184,7 +184,8 @@ fn a_download_has_put_its_files_on_the_disk_when_it_ends() -> anyhow::Result<()>
     let disk = Scratch::mounted(FileSystem::Ext4, DISK_BYTES)?;
     let device = disk.device()?;
     let site = TestNode::on_disk(disk, Config::default(), shards(2, SHARD))?;
-    site.agent().subcommand("download").arg(site.origin().path()).run()?.expect_status(exit::OK)?;
+    let download = site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+    download.run()?.expect_status(exit::OK)?;
 
     // Loses what was not written yet.
     run(std::process::Command::new("xfs_io").args(["-x", "-c", "shutdown"]).arg(site.disk().path()))?;

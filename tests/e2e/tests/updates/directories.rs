@@ -293,15 +293,18 @@ fn each_member_of_a_team_updates_its_directory() -> anyhow::Result<()> {
 fn a_kill_while_the_state_is_created_locks_no_member_out() -> anyhow::Result<()> {
     let mut site = Site::new(Dialect::Oss)?;
     site.upload(&checkpoint("v1", 0));
-    for nth in 1..=8 {
+    // strace counts each call by itself. Arm has no chmod(2).
+    let by_descriptor = (1..=5).map(|nth| ("fchmod", nth));
+    let by_path = (1..=3).map(|nth| ("?chmod,fchmodat", nth));
+    for (call, nth) in by_descriptor.chain(by_path) {
         let dir = site.node.model_dir();
         fs::remove_dir_all(&dir)?;
         fs::create_dir(&dir)?;
         give_to_team(&dir)?;
-        let kill = format!("inject=fchmod:signal=SIGKILL:when={nth}");
+        let kill = format!("inject={call}:signal=SIGKILL:when={nth}");
         let strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", &kill].map(str::to_owned);
         let killed = site.download().wrapped_by([&strace[..], &member(1)].concat()).run()?;
-        ensure!(!killed.status.success(), "no kill at call {nth}");
+        ensure!(!killed.status.success(), "no kill at {call} {nth}");
         site.update(&checkpoint("v1", 0), &site.download().wrapped_by(member(2)))?;
     }
     Ok(())
