@@ -201,16 +201,22 @@ impl Publisher {
 
     /// Lets the waiting files become visible as soon as the disk has stored them.
     fn pass_on_waiting(&mut self, load: &Load, observer: &mut impl DownloadObserver) -> Result<()> {
+        let mut has_synced_file = false;
         for file in self.waiting.drain(..) {
             // A file in memory gets no name, so it does not wait for that of an index.
             if file.is_anonymous() {
                 show(load, &file)?;
                 observer.completed(file.object());
             } else {
+                has_synced_file |= !load.model.delays_name_of(&file);
                 self.syncing.push(file);
             }
         }
-        self.show_synced(load, observer)?;
+
+        // Thousands of files may be waiting for the disk, so go through them only if that can show one.
+        if has_synced_file {
+            self.show_synced(load, observer)?;
+        }
 
         // Programs edit, link and move small files, for which a descriptor is no substitute. Their sync is short, so
         // they are released only if they still wait at the next tick.
