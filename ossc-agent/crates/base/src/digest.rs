@@ -8,8 +8,6 @@
 use std::fmt;
 use std::num::NonZeroU64;
 
-use super::text::hex;
-
 /// How a digest is calculated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Algorithm {
@@ -113,15 +111,7 @@ impl Digest {
     /// Like [`Self::new`], from hexadecimal digits in either case.
     #[must_use]
     pub fn from_hex(algorithm: Algorithm, digits: &str) -> Option<Self> {
-        let digit = |byte: &u8| u8::try_from(char::from(*byte).to_digit(16)?).ok();
-        let byte = |pair: &[u8]| -> Option<u8> {
-            let high = digit(pair.first()?)?;
-            let low = digit(pair.get(1)?)?;
-            Some((high << 4) | low)
-        };
-
-        let value: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect::<Option<_>>()?;
-        Self::new(algorithm, &value)
+        Self::new(algorithm, &hex::decode(digits).ok()?)
     }
 
     /// A CRC-64.
@@ -238,7 +228,7 @@ fn common_part_size(sizes: &[u64]) -> Option<NonZeroU64> {
 /// The value in hexadecimal digits.
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.value))
+        f.write_str(&hex::encode(&self.value))
     }
 }
 

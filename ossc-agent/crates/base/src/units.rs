@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A count of bytes that prints as `1.5 GiB` and parses from `512M`, `2GiB` or plain digits.
+/// A count of bytes that prints as `1.5 GiB` and parses from `512M`, `1.5GiB` or plain digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(pub u64);
 
@@ -42,23 +42,8 @@ impl FromStr for ByteSize {
     type Err = ParseByteSizeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let fail = || ParseByteSizeError(text.to_owned());
-        let trimmed = text.trim();
-        let digits = trimmed.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == ' ');
-        let unit = trimmed[digits.len()..].trim().to_ascii_lowercase();
-
-        // Each unit is a power of two. For example, `K` shifts the number by 10 bits, which multiplies it by 1024.
-        let shift = match unit.as_str() {
-            "" | "b" => 0,
-            "k" | "kb" | "kib" => 10,
-            "m" | "mb" | "mib" => 20,
-            "g" | "gb" | "gib" => 30,
-            "t" | "tb" | "tib" => 40,
-            _ => return Err(fail()),
-        };
-
-        let number: u64 = digits.parse().map_err(|_| fail())?;
-        number.checked_mul(1 << shift).map(Self).ok_or_else(fail)
+        let bytes = parse_size::Config::new().with_binary().parse_size(text.trim());
+        bytes.map(Self).map_err(|_| ParseByteSizeError(text.to_owned()))
     }
 }
 
@@ -80,10 +65,12 @@ mod tests {
     fn prints_and_parses() {
         assert_eq!(ByteSize(1536 << 20).to_string(), "1.5 GiB");
         assert_eq!(ByteSize(12).to_string(), "12 B");
-        for (text, bytes) in [("512M", 512 << 20), ("2 GiB", 2 << 30), ("77", 77)] {
+        for (text, bytes) in
+            [("512M", 512 << 20), ("2 GiB", 2 << 30), ("1.5g", 1536 << 20), ("1KB", 1024), ("77", 77)]
+        {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
-        for text in ["", "M", "1.5G", "5X", "99999999999T"] {
+        for text in ["", "M", "1,5G", "-1", "5X", "99999999999T"] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
     }

@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use walkdir::WalkDir;
+
 /// The files that were found. A file that is reached twice is listed once, under its first name.
 #[derive(Debug, Default)]
 pub struct FileTree {
@@ -39,31 +41,32 @@ impl FileTree {
     /// # Errors
     /// If a path cannot be read. The error includes that path.
     pub fn add(&mut self, path: &Path, is_skipped: fn(&OsStr) -> bool) -> Result<(), (PathBuf, io::Error)> {
-        if self.exceeds_limit() {
-            return Ok(());
-        }
+        let entries = WalkDir::new(path).follow_links(true).sort_by_file_name().into_iter();
+        let mut entries = entries.filter_entry(|entry| entry.depth() == 0 || !is_skipped(entry.file_name()));
 
-        let fail = |source| (path.to_owned(), source);
-        let metadata = fs::metadata(path).map_err(fail)?;
-        let is_new = self.visited.insert((metadata.dev(), metadata.ino()));
-        if !is_new {
-            return Ok(());
-        }
-
-        if metadata.is_file() {
-            self.files.push((path.to_owned(), metadata));
-        } else if metadata.is_dir() {
-            let entries = path.read_dir().map_err(fail)?.collect::<Result<Vec<_>, _>>().map_err(fail)?;
-            let mut names: Vec<_> = entries.iter().map(fs::DirEntry::file_name).collect();
-            names.retain(|name| !is_skipped(name));
-            names.sort();
-
-            for name in &names {
-                let entry = path.join(name);
+        while !self.exceeds_limit()
+            && let Some(entry) = entries.next()
+        {
+            let found = match entry {
+                Ok(entry) => entry.into_path(),
                 // Skip dangling links, and files that were removed after the listing.
-                if entry.exists() {
-                    self.add(&entry, is_skipped)?;
+                Err(error) if error.depth() > 0 && error.path().is_some_and(|path| !path.exists()) => {
+                    continue;
                 }
+                Err(error) => {
+                    let failed = error.path().unwrap_or(path).to_owned();
+                    // A loop of links has no error of the system, and loses no file.
+                    let Some(source) = error.into_io_error() else { continue };
+                    return Err((failed, source));
+                }
+            };
+
+            let Ok(metadata) = fs::metadata(&found) else { continue };
+            let is_new = self.visited.insert((metadata.dev(), metadata.ino()));
+            if is_new && metadata.is_file() {
+                self.files.push((found, metadata));
+            } else if !is_new && metadata.is_dir() {
+                entries.skip_current_dir();
             }
         }
         Ok(())
