@@ -45,7 +45,7 @@ static ENGINES: [&Engine; 6] = [&LLAMA_SERVER, &VLLM, &SGLANG, &TGI, &TRITON, &O
 /// llama.cpp's server listens before it loads the model. If it is started without a model, it acts as a router, and
 /// passes requests to child processes that each load one model.
 pub(super) static LLAMA_SERVER: Engine = Engine {
-    commands: &[&["llama-server"]],
+    commands: &[&["llama-server"], &["llama", "serve"], &["llama", "server"]],
     api_port: ApiPort::Any,
     route: "/health",
     while_starting: WhileStarting::Status(503),
@@ -201,6 +201,8 @@ mod tests {
     fn only_the_api_port_of_a_known_engine_is_asked() {
         for (lineage, port, expected) in [
             ("/opt/llama-server -m a.gguf < bash", 40_000, "llama-server"),
+            ("/opt/llama serve -m a.gguf", 8080, "llama-server"),
+            ("llama server -hf a/b", 8080, "llama-server"),
             ("node tool.js < llama-server", 8080, "worker"),
             ("/env/bin/python3.12 /env/bin/vllm serve m", 8000, "vllm"),
             ("python -u -m vllm.entrypoints.openai.api_server --port 1 --port=9", 9, "vllm"),
