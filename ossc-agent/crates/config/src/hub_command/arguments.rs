@@ -1,12 +1,16 @@
 //! Parses the arguments of an inference engine, including those in its `--config` file.
 //!
 //! In `ossc-agent run vllm serve Qwen/Qwen3-8B --revision v2`, ossc must learn from the engine's command which model to
-//! download. ossc does not know all options of all engines, so this parser never fails. It assumes that an option takes
+//! download. ossc does not know all options of all engines, so no command line is an error. It assumes that an option takes
 //! one value, except for the options in `SWITCHES` and `LISTS`.
 
+use std::error::Error;
 use std::path::Path;
 
-use ossc_base::text::unquote;
+use serde_json::Value;
+use yaml_rust2::{Yaml, YamlLoader};
+
+use ossc_base::{hint, text};
 use ossc_sys::small_file;
 
 /// Size limit of an engine's `--config` file. No real configuration file is larger.
@@ -46,6 +50,8 @@ pub(super) struct Arguments {
     defaults: Vec<(String, String)>,
     /// The words that are not the value of an option. Each word is paired with whether it comes before all options.
     positionals: Vec<(String, bool)>,
+    /// Why the `--config` file is not understood. Its options, and so the model, are then unknown.
+    pub(super) file_problem: Option<String>,
 }
 
 /// Normalizes the name of an option: engines accept `_` for `-`.
@@ -53,11 +59,51 @@ pub(super) fn option_name(word: &str) -> String {
     word.replace('_', "-")
 }
 
+/// Records an option. vLLM treats `--option '{"KEY": "VALUE"}'` like `--option.KEY VALUE`, so each string in a JSON
+/// object is also recorded in the second form.
+fn push_option(options: &mut Vec<(String, String)>, name: String, value: &str) {
+    if let Ok(Value::Object(object)) = value.parse() {
+        let dotted_option =
+            |(key, value): (&String, &Value)| Some((format!("{name}.{key}"), value.as_str()?.to_owned()));
+        options.extend(object.iter().filter_map(dotted_option));
+    }
+    options.push((name, value.to_owned()));
+}
+
+/// Turns an engine's YAML file into options, as vLLM does (`load_config_file` in vllm/utils/argparse_utils.py).
+fn options_of_file(bytes: &[u8]) -> Result<Vec<(String, String)>, Box<dyn Error>> {
+    let documents = YamlLoader::load_from_str(&text::decode(bytes)?)?;
+    let entries = documents.first().and_then(Yaml::as_hash).into_iter().flatten();
+
+    let mut options = Vec::new();
+    for (key, value) in entries {
+        if let (Some(key), Some(value)) = (key.as_str(), option_value(value)) {
+            push_option(&mut options, format!("--{}", option_name(key)), &value);
+        }
+    }
+    Ok(options)
+}
+
+/// The value that an entry of the file would have on the command line, or `None` if it sets no option.
+fn option_value(yaml: &Yaml) -> Option<String> {
+    match yaml {
+        // The engines read YAML 1.1, in which these words are `false` too.
+        Yaml::String(text) if ["no", "off"].contains(&text.to_ascii_lowercase().as_str()) => None,
+        Yaml::String(text) | Yaml::Real(text) => Some(text.clone()),
+        Yaml::Integer(number) => Some(number.to_string()),
+        Yaml::Boolean(true) => Some(String::new()),
+        // As on the command line, only the first value of a list is kept.
+        Yaml::Array(items) => option_value(items.first()?),
+        Yaml::Hash(entries) => {
+            let entry = |(key, value): (&Yaml, &Yaml)| Some((key.as_str()?.to_owned(), option_value(value)?));
+            Some(entries.iter().filter_map(entry).collect::<Value>().to_string())
+        }
+        Yaml::Boolean(false) | Yaml::Null | Yaml::Alias(_) | Yaml::BadValue => None,
+    }
+}
+
 impl Arguments {
     /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows.
-    ///
-    /// vLLM treats `--option '{"KEY": "VALUE"}'` like `--option.KEY VALUE`. So each string in a JSON object is also
-    /// recorded in the second form.
     pub(super) fn new(words: &[String]) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
@@ -86,35 +132,30 @@ impl Arguments {
                     words.next();
                 }
             }
-            let value = value.unwrap_or_default();
-
-            if let Ok(serde_json::Value::Object(object)) = value.parse() {
-                let dotted_option = |(key, value): (&String, &serde_json::Value)| {
-                    Some((format!("{name}.{key}"), value.as_str()?.to_owned()))
-                };
-                parsed.options.extend(object.iter().filter_map(dotted_option));
-            }
-            parsed.options.push((name, value.to_owned()));
+            push_option(&mut parsed.options, name, value.unwrap_or_default());
         }
         parsed
     }
 
-    /// Parses the words, and adds the `KEY: VALUE` lines of the YAML file that `--config` names. An unreadable file is
-    /// ignored here, because the engine reports it.
+    /// Parses the words, and adds the options of the YAML file that `--config` names. An unreadable file is ignored
+    /// here, because the engine reports it.
     pub(super) fn with_config_file(words: &[String]) -> Self {
         let parsed = Self::new(words);
 
         // Read only a regular file. A pipe can be read only once, and the engine needs its contents.
-        let path = parsed.value("--config").map(Path::new).filter(|path| path.is_file());
-        let bytes = path.and_then(|path| small_file::read(path, MAX_CONFIG_BYTES).ok()).unwrap_or_default();
-
-        let parse_line = |line: &str| {
-            let (key, value) = line.split(" #").next()?.split_once(':')?;
-            // Skip indented lines, which belong to a nested key, and YAML's two spellings of null.
-            let is_set = !key.starts_with([' ', '\t']) && !["null", "~"].contains(&value.trim());
-            is_set.then(|| (format!("--{}", option_name(unquote(key))), unquote(value).to_owned()))
+        let Some(path) = parsed.value("--config").map(Path::new).filter(|path| path.is_file()) else {
+            return parsed;
         };
-        Self { defaults: String::from_utf8_lossy(&bytes).lines().filter_map(parse_line).collect(), ..parsed }
+        let bytes = small_file::read(path, MAX_CONFIG_BYTES).unwrap_or_default();
+
+        match options_of_file(&bytes) {
+            Ok(defaults) => Self { defaults, ..parsed },
+            Err(error) => {
+                let problem =
+                    format!("{} is not valid YAML: {}", path.display(), hint::problem(&error.to_string()));
+                Self { file_problem: Some(problem), ..parsed }
+            }
+        }
     }
 
     pub(super) fn set_default(&mut self, option: &str, value: &str) {

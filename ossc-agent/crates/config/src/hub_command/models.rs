@@ -47,6 +47,10 @@ impl Start<'_> {
     /// The models that the command names, the main model first.
     pub(super) fn models(&self) -> Result<Vec<NamedModel>, NoModel> {
         let Self { program, engine, .. } = self;
+        if let Some(problem) = &self.arguments.file_problem {
+            let advice = "correct the file, and save it as UTF-8".to_owned();
+            return Err(NoModel { advice: Some(advice), ..NoModel::because(problem.clone()) });
+        }
         if let Some(model) = self.file_model()? {
             return Ok(vec![model]);
         }

@@ -137,8 +137,32 @@ fn the_config_file_of_an_engine_has_arguments() {
     let text = "port: 1\nmodel: \"a/b\"  # ours\r\nrevision: v1\ndownload_dir: null\nspeculative-config:\n  model: c/d\n";
     assert_eq!(with(text, ""), "hf://a/b@v1");
     assert_eq!(with(text, "e/f --revision v2"), "hf://e/f@v2");
+    for text in [
+        "{model: a/b, revision: 123}",
+        "  model: a/b\n  revision: '123'",
+        "\u{feff}---\n\"model\":\n  a/b\nrevision: >-\n  123\n",
+        "served-model-name: &name a/b\nmodel: *name\nrevision: 123\ndownload-dir: false",
+    ] {
+        assert_eq!(with(text, ""), "hf://a/b@123", "{text}");
+    }
+    assert!(with("model: [a/b", "").contains("is not valid YAML"));
+    assert!(with("revision: v1\nrevision: v2", "a/b").contains("duplicated key"));
     assert!(with("load_format: dummy", "a/b").contains("--load-format"));
     assert_eq!(url("vllm serve a/b --config /dev/zero", &[]), "hf://a/b");
+}
+
+#[test]
+fn lists_switches_and_nested_keys_of_the_config_file_are_options() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "served_model_name:\n- qwen\n- other\nheadless: true\nuse-ray: false\nenforce-eager: no\n\
+                speculative-config:\n  model: c/d\n  num_speculative_tokens: 5\n";
+    std::fs::write(&file, text).unwrap();
+
+    let arguments =
+        super::arguments::Arguments::with_config_file(&[format!("--config={}", file.path().display())]);
+    assert_eq!(arguments.value("--served-model-name"), Some("qwen"));
+    assert_eq!(arguments.value("--speculative-config.model"), Some("c/d"));
+    assert!(arguments.has("--headless") && !arguments.has("--use-ray") && !arguments.has("--enforce-eager"));
 }
 
 #[test]
