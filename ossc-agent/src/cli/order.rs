@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::exit::Exit;
 use super::message::{print_all, print_error, print_message};
-use ossc_base::text::printable;
+use ossc_base::text::{printable, to_utf_8};
 use ossc_base::{BlockSize, ByteSize, Layout};
 use ossc_config::{Environment, Flags};
 use ossc_order::{AccessStep, ModelId, PlanFileError, PlanStore, RecordedRuns, Run, StartRecord};
@@ -191,7 +191,7 @@ fn read(path: &Path) -> Result<Vec<u8>, Error> {
 
     let mut text = Vec::new();
     source.take(MAX_IMPORT).read_to_end(&mut text).map_err(failed)?;
-    Ok(text)
+    Ok(to_utf_8(&text).into_owned())
 }
 
 fn write(path: &Path, text: &[u8]) -> Result<(), Error> {

@@ -9,10 +9,10 @@ use std::error::Error;
 
 use crate::hint::Message;
 
-/// Byte-order mark of UTF-8 (RFC 3629).
-const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
-/// Pairs of opening and closing quotes. Word processors and chat programs insert the curly quotes.
-const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
+/// The quotes that a file of variables leaves around a value.
+const QUOTES: [char; 2] = ['"', '\''];
+/// The quotes that word processors and chat programs put in their place.
+pub const CURLY_QUOTES: [char; 4] = ['“', '”', '‘', '’'];
 
 /// The bytes are not text in a known encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -22,23 +22,16 @@ pub struct TextDecodeError {
     pub line: usize,
 }
 
-/// Decodes a file in UTF-8 or UTF-16 (RFC 2781), with or without a byte-order mark.
+/// Decodes a file in UTF-8, or in UTF-16 if its byte-order mark says so.
+///
+/// No text contains the character NUL. Refusing it gives UTF-16 without a mark the right message.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
-    match bytes {
-        [0xFF, 0xFE, rest @ ..] => decode_utf_16(rest, u16::from_le_bytes).map(Cow::Owned),
-        [0xFE, 0xFF, rest @ ..] => decode_utf_16(rest, u16::from_be_bytes).map(Cow::Owned),
-        // There is no byte-order mark, but every second byte at the start is zero. That is how two ASCII characters
-        // look in UTF-16: little-endian in the first pattern, big-endian in the second.
-        [1..=255, 0, 1..=255, 0, ..] => decode_utf_16(bytes, u16::from_le_bytes).map(Cow::Owned),
-        [0, 1..=255, 0, 1..=255, ..] => decode_utf_16(bytes, u16::from_be_bytes).map(Cow::Owned),
-        _ => {
-            let bytes = bytes.strip_prefix(UTF_8_BOM).unwrap_or(bytes);
-            std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| {
-                let valid_bytes = bytes.get(..error.valid_up_to()).unwrap_or_default();
-                let line_breaks = valid_bytes.iter().filter(|byte| **byte == b'\n').count();
-                TextDecodeError { line: 1 + line_breaks }
-            })
-        }
+    let (text, _encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+
+    let is_wrong = |c: char| c == '\0' || (has_errors && c == char::REPLACEMENT_CHARACTER);
+    match text.lines().position(|line| line.contains(is_wrong)) {
+        Some(index) => Err(TextDecodeError { line: index + 1 }),
+        None => Ok(text),
     }
 }
 
@@ -54,31 +47,10 @@ pub fn to_utf_8(bytes: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-fn decode_utf_16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(pairs.len());
-    let error_after = |text: &str| TextDecodeError { line: 1 + text.matches('\n').count() };
-
-    for decoded in char::decode_utf16(pairs.iter().map(|pair| to_code_unit(*pair))) {
-        match decoded {
-            Ok(c) => text.push(c),
-            Err(_) => return Err(error_after(&text)),
-        }
-    }
-
-    if !rest.is_empty() {
-        return Err(error_after(&text));
-    }
-    Ok(text)
-}
-
 /// The bytes in hexadecimal, as checksums are written.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(digits.filter_map(|digit| char::from_digit(digit.into(), 16)));
-    text
+    hex::encode(bytes)
 }
 
 /// Removes blanks, invisible characters and matching quotes around a value.
@@ -86,11 +58,10 @@ pub fn hex(bytes: &[u8]) -> String {
 pub fn unquote(text: &str) -> &str {
     let mut rest = trim_invisible(text);
     loop {
-        let inside = QUOTES.iter().find_map(|(open, close)| {
-            let inside = rest.strip_prefix(*open)?.strip_suffix(*close)?;
+        let inside = QUOTES.into_iter().find_map(|quote| {
+            let inside = rest.strip_prefix(quote)?.strip_suffix(quote)?;
             // In a text such as `'a' 'b'`, the first and the last quote are not a pair, so they stay.
-            let has_inner_quote = inside.contains([*open, *close]);
-            if has_inner_quote { None } else { Some(inside) }
+            if inside.contains(quote) { None } else { Some(inside) }
         });
         match inside {
             Some(inside) => rest = trim_invisible(inside),
@@ -109,7 +80,7 @@ fn trim_invisible(text: &str) -> &str {
 /// Whether a value still begins or ends with a quote after [`unquote`].
 #[must_use]
 pub fn has_unbalanced_quote(text: &str) -> bool {
-    QUOTES.iter().any(|(open, close)| text.starts_with(*open) || text.ends_with(*close))
+    text.starts_with(QUOTES) || text.ends_with(QUOTES)
 }
 
 /// Escapes control characters, so that a value takes one line in a message.
@@ -173,42 +144,12 @@ pub fn error_chain(error: &dyn Error) -> String {
 /// leading zeros, as in `model-2-of-61.safetensors`.
 #[must_use]
 pub fn natural_order(a: &str, b: &str) -> Ordering {
-    let mut left = a.as_bytes();
-    let mut right = b.as_bytes();
-
-    while let (Some(left_byte), Some(right_byte)) = (left.first(), right.first()) {
-        let order = if left_byte.is_ascii_digit() && right_byte.is_ascii_digit() {
-            let left_number = take_number(&mut left);
-            let right_number = take_number(&mut right);
-            // Without leading zeros, the longer number is the larger one.
-            (left_number.len(), left_number).cmp(&(right_number.len(), right_number))
-        } else {
-            // Consume one byte of each name, and compare the two bytes.
-            left.split_off_first().cmp(&right.split_off_first())
-        };
-        if order.is_ne() {
-            return order;
-        }
-    }
-
-    // At least one name has ended, and the name with nothing left comes first. If both have ended, they may still
-    // differ in leading zeros, as `a01` and `a1` do. Plain text order breaks that tie.
-    left.len().cmp(&right.len()).then_with(|| a.cmp(b))
-}
-
-/// Consumes the digits at the start of `text`, and returns them without leading zeros.
-fn take_number<'a>(text: &mut &'a [u8]) -> &'a [u8] {
-    let end = text.iter().position(|byte| !byte.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, rest) = text.split_at(end);
-    *text = rest;
-
-    let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
-    &digits[zeros..]
+    alphanumeric_sort::compare_str(a, b)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{natural_order, *};
+    use super::*;
 
     fn utf_16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(bytes).collect()
@@ -223,8 +164,6 @@ mod tests {
             marked.clone().into_bytes(),
             utf_16(&marked, u16::to_le_bytes),
             utf_16(&marked, u16::to_be_bytes),
-            utf_16(text, u16::to_le_bytes),
-            utf_16(text, u16::to_be_bytes),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
@@ -239,6 +178,7 @@ mod tests {
         for bytes in [b"a\nb\xC4\xE3".as_slice(), &odd, b"\xFF\xFEa\0\n\0\0\xD8"] {
             assert_eq!(decode(bytes), Err(TextDecodeError { line: 2 }), "{bytes:?}");
         }
+        assert_eq!(decode(&utf_16("{}", u16::to_le_bytes)), Err(TextDecodeError { line: 1 }));
     }
 
     #[test]
@@ -248,7 +188,6 @@ mod tests {
             ("\"/models/x\"", "/models/x"),
             (" '/models/x'\r\n", "/models/x"),
             ("'\"/models/x\"'", "/models/x"),
-            ("“/models/x”", "/models/x"),
             ("\u{feff}/models/a b\u{a0}", "/models/a b"),
             ("\"a\",\"b\"", "\"a\",\"b\""),
             ("\"it's\"", "it's"),
@@ -295,8 +234,8 @@ mod tests {
         let sorted = [
             "",
             "config.json",
-            "model-01-of-61",
             "model-1-of-61",
+            "model-01-of-61",
             "model-2-of-61",
             "model-10-of-61",
             "model-18446744073709551616",

@@ -3,20 +3,22 @@
 //! The file is refused if an untrusted user could have written it. Before the JSON is turned into settings, the caller
 //! can set and remove keys with the functions here. The file on the disk never changes.
 //!
-//! A key has several accepted spellings: `modelDir`, `model_dir` and `model-dir` are the same key. A *section* is a
-//! nested object, such as `peers`.
+//! The module `keys` knows the keys, and the module `merge` turns their values into settings.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use super::Error;
-use super::lenient::is_same_key;
 use nix::unistd::geteuid;
-use ossc_base::{Json, text};
+use serde_json::Value;
+
+use super::{Error, keys};
+use ossc_base::Json;
+use ossc_base::text::{self, unquote};
 use ossc_sys::small_file;
 
-/// The section name for keys that are not in a nested object.
-const TOP_LEVEL: &str = "";
+/// The content of a configuration file.
+pub(super) type Object = serde_json::Map<String, Value>;
+
 /// The size limit of the configuration file. No real configuration file is larger.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Write permission of others (inode(7)).
@@ -33,7 +35,7 @@ const MACHINE_KEYS: [&str; 6] = ["originProxy", "caFile", "nics", "bandwidthLimi
 
 /// Reads and parses the file. The file decides where root writes files and which servers root connects to, so it is
 /// refused if another user can change it.
-pub(super) fn read(path: &Path) -> Result<Json, Error> {
+pub(super) fn read(path: &Path) -> Result<Object, Error> {
     let fail = |source| Error::Read { path: path.to_owned(), source };
     let file = std::fs::File::open(path).map_err(fail)?;
     let metadata = file.metadata().map_err(fail)?;
@@ -58,11 +60,35 @@ pub(super) fn read(path: &Path) -> Result<Json, Error> {
 }
 
 /// Parses the text of a configuration file. An empty file is valid, and has no settings.
-pub(super) fn parse(text: &str) -> Result<Json, String> {
-    if text.trim().is_empty() {
-        return Ok(Json::Null);
+pub(super) fn parse(text: &str) -> Result<Object, String> {
+    let json = Json::parse(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
+    from_json(&json)
+}
+
+/// Checks the form and the keys of a parsed file.
+pub(super) fn from_json(json: &Value) -> Result<Object, String> {
+    let mut file = match json {
+        Value::Null => Object::new(),
+        Value::Object(entries) => entries.clone(),
+        _ => return Err("it is no JSON object; hint: write the settings in braces".to_owned()),
+    };
+
+    keys::check_spelling(&file)?;
+    tidy(&mut file);
+    Ok(file)
+}
+
+/// Removes the blanks and quotes around values, and then the keys without a value. The Connector's files have an empty
+/// string for a setting that is not used.
+fn tidy(object: &mut Object) {
+    for value in object.values_mut() {
+        match value {
+            Value::String(text) => *text = unquote(text).to_owned(),
+            Value::Object(section) => tidy(section),
+            _ => {}
+        }
     }
-    Json::parse(text).map_err(|error| format!("it is not valid JSON: {error}"))
+    object.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
 }
 
 /// Removes the placeholder values of the example file.
@@ -70,18 +96,14 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
 /// `is_for_hub` means that the model comes from a model hub such as Hugging Face. Only then is the example's `modelDir`
 /// removed too, so that the model goes into the hub's cache. A model from a bucket has no default directory, and needs
 /// the example's `modelDir`.
-pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
-    let Json::Object(entries) = file else { return };
+pub(super) fn remove_placeholders(file: &mut Object, is_for_hub: bool) {
     // Removes `key` if it has exactly this value, and returns whether it did.
-    let mut remove = |key, value| {
-        let is_placeholder = |(known, found): &mut (String, Json)| {
-            is_same_key(TOP_LEVEL, known, key) && found.as_str() == Some(value)
-        };
-        entries.extract_if(.., is_placeholder).count() > 0
+    let mut remove = |key: &str, value: &str| {
+        file.get(key).and_then(Value::as_str) == Some(value) && file.remove(key).is_some()
     };
 
     remove("endpoint", EXAMPLE_ENDPOINT);
-    let had_example_source = remove("ossPath", EXAMPLE_SOURCE);
+    let had_example_source = remove(keys::OSS_PATH, EXAMPLE_SOURCE);
     if had_example_source && is_for_hub {
         remove("modelDir", EXAMPLE_MODEL_DIR);
     }
@@ -89,43 +111,27 @@ pub(super) fn remove_placeholders(file: &mut Json, is_for_hub: bool) {
 
 /// Keeps only the keys that describe the machine. This removes the settings for the model that the file names, such as
 /// its directory, patterns, ports and log.
-pub(super) fn keep_machine_keys(file: &mut Json) {
-    if let Json::Object(entries) = file {
-        entries.retain(|(key, _)| MACHINE_KEYS.iter().any(|known| is_same_key(TOP_LEVEL, key, known)));
-    }
+pub(super) fn keep_machine_keys(file: &mut Object) {
+    file.retain(|key, _| MACHINE_KEYS.contains(&key.as_str()));
 }
 
-/// Removes a key and returns its value. `name` is `key` or `section.key`, and matches any accepted spelling in the
-/// file.
-pub(super) fn take(object: &mut Json, name: &str) -> Option<Json> {
-    let (section, key) = name.split_once('.').unwrap_or((TOP_LEVEL, name));
-    let parent = if section.is_empty() { object } else { value_of(object, section)? };
-    let Json::Object(entries) = parent else {
-        return None;
-    };
-
-    let index = entries.iter().position(|(known, _)| is_same_key(section, known, key))?;
-    let (_, value) = entries.swap_remove(index);
-    Some(value)
+/// Removes a key and returns its value. `name` is `key` or `section.key`.
+pub(super) fn take(file: &mut Object, name: &str) -> Option<Value> {
+    match name.split_once('.') {
+        Some((section, key)) => file.get_mut(section)?.as_object_mut()?.remove(key),
+        None => file.remove(name),
+    }
 }
 
 /// Sets a key, and replaces any earlier value. `name` is `key` or `section.key`. A missing section is created.
-pub(super) fn set(object: &mut Json, name: &str, value: Json) {
-    // Remove the earlier value, whose key may be spelled differently.
-    take(object, name);
-    let (section, key) = name.split_once('.').unwrap_or((TOP_LEVEL, name));
-    if !section.is_empty() && !matches!(value_of(object, section), Some(Json::Object(_))) {
-        set(object, section, Json::Object(Vec::new()));
-    }
+pub(super) fn set(file: &mut Object, name: &str, value: Value) {
+    let Some((section, key)) = name.split_once('.') else {
+        file.insert(name.to_owned(), value);
+        return;
+    };
 
-    let parent = if section.is_empty() { Some(object) } else { value_of(object, section) };
-    if let Some(Json::Object(entries)) = parent {
-        entries.push((key.to_owned(), value));
+    // A section that is no object stays as it is, so that it is reported.
+    if let Value::Object(entries) = file.entry(section).or_insert(Object::new().into()) {
+        entries.insert(key.to_owned(), value);
     }
-}
-
-/// Finds the value of a top-level key, in any accepted spelling.
-pub(super) fn value_of<'a>(object: &'a mut Json, key: &str) -> Option<&'a mut Json> {
-    let Json::Object(entries) = object else { return None };
-    entries.iter_mut().find(|(known, _)| is_same_key(TOP_LEVEL, known, key)).map(|(_, value)| value)
 }

@@ -2,11 +2,13 @@
 //! a name and a value.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use ossc_base::text::{escape_control, has_unbalanced_quote, unquote};
+use super::source_url;
+use ossc_base::text::{CURLY_QUOTES, has_unbalanced_quote, unquote};
 use ossc_origin::{SettingError, Variables};
 
 /// A snapshot of the environment variables.
@@ -35,14 +37,12 @@ impl Environment {
         named.map(Into::into).or_else(|| Some(self.home_dir()?.join(in_home)))
     }
 
-    /// The environment of this process; variables that are not UTF-8 are left out.
+    /// The environment of this process. Bytes that are not UTF-8 are replaced, so that a proxy or a profile with such
+    /// bytes still counts as set.
     #[must_use]
     pub fn from_process() -> Self {
-        Self(
-            std::env::vars_os()
-                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-                .collect(),
-        )
+        let text = |bytes: OsString| bytes.to_string_lossy().into_owned();
+        Self(std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect())
     }
 
     /// The unmodified value of the variable, which may be empty.
@@ -86,7 +86,8 @@ impl Environment {
     /// HOME variable.
     pub(super) fn home_dir(&self) -> Option<PathBuf> {
         let from_passwd = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
-        self.get("HOME").map(PathBuf::from).or_else(from_passwd)
+        let home = self.get("HOME").filter(|home| !home.contains(char::REPLACEMENT_CHARACTER));
+        home.map(PathBuf::from).or_else(from_passwd)
     }
 
     /// The user for whom sudo started this process.
@@ -115,14 +116,22 @@ impl Variables for Environment {
     /// that cannot be a path. A non-UTF-8 path is left unchanged.
     fn path(&self, name: &'static str, given: &Path) -> Result<PathBuf, SettingError> {
         let Some(text) = given.to_str() else { return Ok(given.to_owned()) };
+        // People also put the content of a key file, in JSON or PEM, where its path belongs.
+        let is_content =
+            unquote(text).starts_with('{') || text.contains("-----BEGIN") || unquote(text).contains('\n');
         let refuse = |problem: &str| {
+            let value = if is_content { "***".to_owned() } else { source_url::shown(text) };
             let wanted = format!("{problem}; hint: write a path such as /models/qwen");
-            Err(SettingError::InvalidValue { name, value: escape_control(text), wanted })
+            Err(SettingError::InvalidValue { name, value, wanted })
         };
 
         let text = unquote(text);
         let text = text.strip_prefix("file://").unwrap_or(text);
-        if text == "~" || text.starts_with("~/") {
+        if is_content {
+            refuse("it looks like the content of a file")
+        } else if text.contains(char::REPLACEMENT_CHARACTER) {
+            refuse("it is not UTF-8")
+        } else if text == "~" || text.starts_with("~/") {
             let Some(mut home) = self.home_dir() else { return refuse("HOME is not set") };
             home.extend(Path::new(text).iter().skip(1));
             Ok(home)
@@ -131,9 +140,11 @@ impl Variables for Environment {
         } else if text.is_empty() {
             refuse("it is empty")
         } else if text.contains(char::is_control) {
-            refuse("it contains a line break or another control character")
+            refuse("it contains a control character")
         } else if has_unbalanced_quote(text) {
             refuse("it contains an unmatched quote")
+        } else if text.starts_with(CURLY_QUOTES) {
+            refuse("it is in curly quotes")
         } else if text.starts_with('$') {
             refuse("the variable in it was not expanded")
         } else if text.contains("://") {

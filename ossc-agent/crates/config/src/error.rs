@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::source_url;
 use ossc_origin::SettingError;
 
 /// A configuration error; each message names the setting and says what to write instead.
@@ -85,11 +86,12 @@ impl Error {
         matches!(self, Self::MissingUnderSudo(_) | Self::Setting(SettingError::Missing { .. }))
     }
 
+    /// Builds the error for a wrong value. A password or a signature in a URL is left out.
     pub(super) fn invalid_value(
         name: &'static str,
         value: impl Into<String>,
         wanted: impl Into<String>,
     ) -> Self {
-        SettingError::invalid(name, &value.into(), wanted).into()
+        SettingError::invalid(name, &source_url::shown(&value.into()), wanted).into()
     }
 }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use super::layer::settings;
-use super::lenient::{self, patterns, size};
+use super::values::{is_off, nics, patterns, requester, size, switch, text, urls, word};
 use super::{Addressing, DiskCopy, LogFormat, LogLevel, OnChange};
 use ossc_base::text::{normalize_key, unquote};
 use ossc_base::{ByteSize, Nic, env_vars};
@@ -76,7 +76,7 @@ pub struct Flags {
     /// Do not observe file accesses: this avoids the overhead of eBPF probes, but the agent learns no read order and
     /// prefetches file by file
     #[arg(long, conflicts_with_all = ["pids", "cgroups"])]
-    #[serde(rename = "observe", deserialize_with = "lenient::is_off")]
+    #[serde(rename = "observe", deserialize_with = "is_off")]
     pub no_observe: bool,
 
     /// JSON configuration file, in the format of the OSS Connector [default: /etc/oss-connector/config.json if it
@@ -89,7 +89,7 @@ pub struct Flags {
     /// hf://ORG/NAME, ms://ORG/NAME, the path of a directory,
     /// or one object. Repeat it for a model whose files are in several buckets. Also --oss-path
     #[arg(long, alias = "oss-path", value_name = "URL")]
-    #[serde(deserialize_with = "lenient::urls")]
+    #[serde(deserialize_with = "urls")]
     pub from: Vec<String>,
 
     /// Endpoint of the store; https if no scheme is given. Amazon S3 needs none. Also --oss-endpoint
@@ -103,23 +103,27 @@ pub struct Flags {
     /// Version of the request signature, 4 or 1; OSS accepts 1 only from old accounts and buckets [default: 4, or 1 if
     /// no region is found]
     #[arg(long, value_name = "N")]
+    #[serde(deserialize_with = "text")]
     pub signature_version: Option<String>,
 
     /// The endpoint is a domain name bound to the bucket (CNAME)
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub cname: bool,
 
     /// Put the bucket into the path of requests instead of the host name, for endpoints that accept only this form
     #[arg(long, conflicts_with = "cname")]
+    #[serde(deserialize_with = "switch")]
     pub path_style: bool,
 
     /// Addressing style: the bucket in the host name or in the path [default: auto]
     #[arg(long, value_name = "WHERE", conflicts_with_all = ["cname", "path_style"])]
+    #[serde(deserialize_with = "word")]
     pub addressing: Option<Addressing>,
 
     /// Pay for the requests as the requester, instead of the bucket's owner
     #[arg(long)]
-    #[serde(deserialize_with = "lenient::requester")]
+    #[serde(deserialize_with = "requester")]
     pub request_payer: bool,
 
     /// Load only files whose path below the URL matches this pattern, such as '*.safetensors' (repeatable)
@@ -166,7 +170,8 @@ pub struct Flags {
     pub state_dir: Option<PathBuf>,
 
     /// Network interfaces to connect through, by IP address or name, comma-separated
-    #[arg(long = "nic", alias = "source", value_name = "IP|NAME", value_delimiter = ',')]
+    #[arg(long = "nic", value_name = "IP|NAME", value_delimiter = ',')]
+    #[serde(deserialize_with = "nics")]
     pub nics: Vec<Nic>,
 
     /// Threads and their connections.
@@ -213,6 +218,7 @@ pub struct Flags {
 
     /// What to do if an object changes in the bucket during the load [default: fail]
     #[arg(long, value_name = "WHAT")]
+    #[serde(deserialize_with = "word")]
     pub on_change: Option<OnChange>,
 
     /// How long readers wait for the next agent after SIGTERM, before they get an error; 0 = at once [default: 30]
@@ -230,19 +236,23 @@ pub struct Flags {
 
     /// Start from the files on disk without requests to the store; all files must be complete
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub offline: bool,
 
     /// Keep files that were edited after they were loaded, instead of renaming them and loading the objects again
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub keep_edited: bool,
 
     /// Load even if the source is provably not a whole model, or a running program uses the files
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub force_update: bool,
 
     /// Load the model into memory, which is faster if the disk is slower than the network. Root uses the tmpfs at the
     /// model directory, or mounts one there; `run` needs neither
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub in_memory: bool,
 
     /// Directory on a disk for a copy of a model that is kept in memory. The copy is written when the load is complete;
@@ -252,11 +262,12 @@ pub struct Flags {
 
     /// Whether `run` copies a model from memory into its directory [default: auto]
     #[arg(long, value_name = "WHEN")]
+    #[serde(deserialize_with = "word")]
     pub disk_copy: Option<DiskCopy>,
 
     /// Do not read ahead from a disk: neither complete files of the model, nor with `run` those of the program [env: OSSC_WARM=false]
     #[arg(long)]
-    #[serde(rename = "warm", deserialize_with = "lenient::is_off")]
+    #[serde(rename = "warm", deserialize_with = "is_off")]
     pub no_warm: bool,
 
     /// Exit with status 0 when every file is complete
@@ -271,15 +282,17 @@ pub struct Flags {
 
     /// Do not wait for the disk; a power cut may then leave zeros in the files [env: OSSC_FSYNC=false]
     #[arg(long)]
-    #[serde(rename = "fsync", deserialize_with = "lenient::is_off")]
+    #[serde(rename = "fsync", deserialize_with = "is_off")]
     pub no_fsync: bool,
 
     /// Minimum level to log [default: info]
     #[arg(long, value_name = "LEVEL")]
+    #[serde(deserialize_with = "word")]
     pub log_level: Option<LogLevel>,
 
     /// Format of the log lines [default: human]
     #[arg(long, value_name = "FORMAT")]
+    #[serde(deserialize_with = "word")]
     pub log_format: Option<LogFormat>,
 
     /// Append the log to this file instead of standard error; - is standard error [JSON: logPath]
@@ -297,11 +310,13 @@ pub struct Flags {
     /// Serve a page with the state of the load, /status.json and /metrics at this address, such as 127.0.0.1:9464, or
     /// at this port of the loopback address
     #[arg(long, value_name = "[ADDR:]PORT")]
+    #[serde(deserialize_with = "text")]
     pub http: Option<String>,
 
     /// Allow an address for --http that other machines can reach; anyone who reaches it can see the names of files and
     /// programs
     #[arg(long)]
+    #[serde(deserialize_with = "switch")]
     pub http_remote: bool,
 
     /// Additional host name that --http accepts in requests, such as that of a service (repeatable). This machine's
@@ -350,7 +365,7 @@ pub struct Flags {
 settings! {
 /// The section `prefetch` of the connector.
 #[derive(Debug, Clone, Default, clap::Args, serde::Deserialize)]
-#[serde(default)]
+#[serde(default, expecting = "an object in braces")]
 pub struct PrefetchFlags {
     /// Number of fetch threads [JSON: prefetch.vcpus] [default: CPUs, at most 16; a third of more than 48]
     #[arg(long = "threads", value_name = "N")]

@@ -20,8 +20,8 @@ mod flags;
 pub mod fuzzing;
 mod hub;
 mod hub_command;
+mod keys;
 mod layer;
-mod lenient;
 mod merge;
 mod model_settings;
 mod paths;
@@ -33,6 +33,7 @@ mod settings;
 mod source;
 mod source_url;
 mod url_cache;
+mod values;
 
 pub use env::Environment;
 pub use error::Error;

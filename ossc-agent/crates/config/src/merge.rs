@@ -17,15 +17,15 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::config_file::{keep_machine_keys, remove_placeholders, set, take, value_of};
+use serde_json::Value;
+
+use super::config_file::{Object, keep_machine_keys, remove_placeholders, set, take};
 use super::flags::VARIABLES;
 use super::hub_command::{self, LocalCopy, NamedModel, NoModel, Program};
 use super::layer::Layer;
 use super::source_url::{self, SourceUrl};
-use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, lenient};
-use ossc_base::Json;
+use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, keys, values};
 use ossc_base::env_vars;
-use ossc_base::text::escape_control;
 use ossc_origin::OSS;
 
 /// The keys of the store settings, which say how to reach and authenticate to one object store.
@@ -43,10 +43,6 @@ const STORE_KEYS: [&str; 10] = [
     "profile",
     "ecsRole",
 ];
-
-/// Alternative names of keys, from earlier releases and from the OSS Connector, another model loader. Each is paired
-/// with the current name.
-pub(super) const KEY_ALIASES: [(&str, &str); 2] = [("ossPath", "from"), ("sources", "nics")];
 
 /// The merged settings of flags, environment and file.
 #[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
@@ -73,17 +69,13 @@ pub(super) struct Merged {
     pub(super) chosen_version: Option<ChosenVersion>,
 }
 
-/// The sources in the configuration file.
-#[derive(Default, serde::Deserialize)]
-#[serde(default)]
-struct FileSources {
-    #[serde(deserialize_with = "lenient::urls")]
-    from: Vec<String>,
-}
-
 /// Merges flags, environment and file. `path` is the file's path, for error messages.
-pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -> Result<Merged, Error> {
-    let mut file = if let Json::Null = file { Json::Object(Vec::new()) } else { file };
+pub(super) fn merge(
+    flags: &Flags,
+    env: &Environment,
+    mut file: Object,
+    path: &Path,
+) -> Result<Merged, Error> {
     let urls = given_urls(flags, env);
     let (program, named) = hub_command::find(flags, env);
 
@@ -99,18 +91,16 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
     prepare_file(&mut file, flags, is_for_hub);
 
     // An invalid `from` is ignored here. The full parse in `merge_for` reports it, unless it is overridden.
-    let file_urls = match lenient::from_json::<FileSources>(&file) {
-        Ok((sources, _)) => sources.from,
-        Err(_) => Vec::new(),
-    };
+    let file_urls = file.get("from").and_then(|from| values::urls(from).ok()).unwrap_or_default();
     let service_http = if is_beside_service(flags, &urls, &file_urls) { take_http(&mut file) } else { None };
 
-    let has_model_dir = flags.model_dir.is_some()
-        || env.get("MODEL_DIR").is_some()
-        || value_of(&mut file, "modelDir").is_some_and(|dir| !lenient::is_unset(dir));
+    let has_model_dir =
+        flags.model_dir.is_some() || env.get("MODEL_DIR").is_some() || file.contains_key("modelDir");
     // A chosen version is passed on only for the first model, the one that has an agent (a privileged loading process).
     let chosen_version = if flags.model_index == 0 { ChosenVersion::of(env) } else { None };
-    let mut merged = Merged { program, model_count: 1, service_http, chosen_version, ..Merged::default() };
+    let unknown = keys::unknown(&file);
+    let mut merged =
+        Merged { unknown, program, model_count: 1, service_http, chosen_version, ..Merged::default() };
     // `a.over(b)` is `a` if that is given, and otherwise `b`.
     let urls = urls.over(file_urls.clone());
     let named_url = match &named {
@@ -136,14 +126,13 @@ pub(super) fn merge(flags: &Flags, env: &Environment, file: Json, path: &Path) -
 
     for (index, (url, source)) in urls.into_iter().zip(&layers.sources).enumerate() {
         let is_further = index > 0;
-        let (mut settings, unknown) = layers.merge_for(source, is_further)?;
+        let mut settings = layers.merge_for(source, is_further)?;
         settings.from = if url.is_empty() { Vec::new() } else { vec![url] };
 
         if is_further {
             merged.further.push(settings);
         } else {
             merged.settings = settings;
-            merged.unknown = unknown;
         }
     }
 
@@ -174,26 +163,17 @@ fn adapt_to_copy(settings: &mut Flags, copy: &LocalCopy) {
 }
 
 /// Removes the status address from the file, and returns it.
-fn take_http(file: &mut Json) -> Option<String> {
-    // Parse the key alone, so that an invalid value of another key does not matter here.
-    let mut alone = Json::Object(Vec::new());
-    set(&mut alone, "http", take(file, "http")?);
-
-    let (settings, _) = lenient::from_json::<Flags>(&alone).ok()?;
-    settings.http
+fn take_http(file: &mut Object) -> Option<String> {
+    values::text(file.remove("http")?).ok()?
 }
 
-/// Replaces alternative key names with the current names, and removes the keys that do not apply to this command.
-fn prepare_file(file: &mut Json, flags: &Flags, is_for_hub: bool) {
+/// Gives the model's URL its one key, and removes the keys that do not apply to this command.
+fn prepare_file(file: &mut Object, flags: &Flags, is_for_hub: bool) {
     // The file may still contain dummy values from the example file.
     remove_placeholders(file, is_for_hub);
 
-    for (alias, key) in KEY_ALIASES {
-        if let Some(value) = take(file, alias)
-            && !lenient::is_unset(&value)
-        {
-            set(file, key, value);
-        }
+    if let Some(url) = file.remove(keys::OSS_PATH) {
+        set(file, "from", url);
     }
 
     // The default file describes the model of the node's service. If `run` loads a hub's model, keep only the keys that
@@ -326,7 +306,7 @@ pub(super) fn given_urls(flags: &Flags, env: &Environment) -> Vec<String> {
 struct Layers<'a> {
     flags: &'a Flags,
     env: &'a Environment,
-    file: Json,
+    file: Object,
     path: &'a Path,
     /// The first source in the file.
     file_source: Option<SourceUrl>,
@@ -344,10 +324,10 @@ struct Override<'a> {
 }
 
 impl Layers<'_> {
-    /// Returns the settings for one source, and the keys of the file that match no setting.
+    /// Returns the settings for one source.
     ///
     /// `is_further` is true for every source but the first.
-    fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<(Flags, Vec<String>), Error> {
+    fn merge_for(&self, source: &SourceUrl, is_further: bool) -> Result<Flags, Error> {
         // A setting such as `--endpoint` does not say which store it is for. It applies to the store of the first
         // source.
         let first = self.main_source.as_ref().or(self.sources.first());
@@ -355,33 +335,24 @@ impl Layers<'_> {
         let mut combined = self.file_for(source, is_in_first_store);
 
         let overrides = self.overrides_for(source, is_in_first_store);
-        for Override { key, text, .. } in &overrides {
-            let value = Json::String((*text).to_owned().into());
-            // The list of peers may contain `#` comments, and a comment may contain a comma. The deserializer splits a
-            // plain string at commas, but takes each string in a JSON array whole. So wrap such a text in an array.
-            let has_comments = *key == "peers.seeds" && text.contains('#');
-            set(&mut combined, key, if has_comments { Json::Array(vec![value]) } else { value });
+        for &Override { key, text, .. } in &overrides {
+            set(&mut combined, key, text.into());
         }
 
         let flags = if is_in_first_store { self.flags.clone() } else { without_store(self.flags) };
-        // Remove the keys that a flag overrides, so that their values need not be valid. `given("")` lists the names of
-        // all flags that are set. A flag such as `no_warm` overrides the key `warm`.
-        for name in flags.given("") {
-            take(&mut combined, name.trim_start_matches("no_"));
+        // Remove the keys that a flag overrides, so that their values need not be valid.
+        for key in flags.given("").iter().filter_map(|field| keys::of_field(field)) {
+            take(&mut combined, key);
         }
         // If blocks are not shared with other nodes (peers), the settings for peers need not be valid either.
-        if flags.peers.peers_listen.is_none() && !super::peers::has_key(self.flags, self.env) {
-            forget_unused_peers(&mut combined);
+        let has_address = flags.peers.peers_listen.is_some()
+            || combined.get("peers").is_some_and(|peers| peers.get("listen").is_some());
+        if !has_address && !super::peers::has_key(self.flags, self.env) {
+            combined.remove("peers");
         }
 
-        // `combined` mixes the file with the variables. If it is invalid, blame a variable if one is at fault, and
-        // otherwise the file.
-        let (from_env_and_file, unknown) = lenient::from_json::<Flags>(&combined).map_err(|problem| {
-            invalid_variable(&mut combined, &overrides).unwrap_or_else(|| Error::Invalid {
-                path: self.path.to_owned(),
-                problem: problem.to_string(),
-            })
-        })?;
+        let from_env_and_file: Flags = serde_path_to_error::deserialize(Value::Object(combined))
+            .map_err(|error| self.blame(&error, &overrides))?;
 
         let flag_or_url_region = flags.region.clone().or_else(|| source.location.region.clone());
         let mut settings = flags.over(from_env_and_file);
@@ -399,12 +370,25 @@ impl Layers<'_> {
         settings.endpoint = settings.endpoint.or(self.volume_setting(source, "endpoint"));
         self.choose_credentials(source, &mut settings);
 
-        Ok((settings, unknown))
+        Ok(settings)
+    }
+
+    /// Builds the error for an invalid value. It names the variable that has set the key, or else the file.
+    fn blame(
+        &self,
+        error: &serde_path_to_error::Error<serde_json::Error>,
+        overrides: &[Override<'_>],
+    ) -> Error {
+        let key = error.path().to_string();
+        match overrides.iter().rfind(|found| found.key == key) {
+            Some(found) => Error::invalid_value(found.variable, found.text, error.inner().to_string()),
+            None => Error::Invalid { path: self.path.to_owned(), problem: error.to_string() },
+        }
     }
 
     /// Returns a copy of the file for one source. The file's store settings are removed if the source is in a different
     /// store.
-    fn file_for(&self, source: &SourceUrl, is_in_first_store: bool) -> Json {
+    fn file_for(&self, source: &SourceUrl, is_in_first_store: bool) -> Object {
         let mut file = self.file.clone();
         let is_in_file_store = match &self.file_source {
             Some(file_source) => source.is_in_store_of(file_source),
@@ -415,7 +399,7 @@ impl Layers<'_> {
 
         if !is_in_file_store {
             for key in STORE_KEYS {
-                take(&mut file, key);
+                file.remove(key);
             }
         }
         file
@@ -472,19 +456,6 @@ impl Layers<'_> {
     }
 }
 
-/// Finds an environment variable whose value is invalid and in effect in `combined`, and returns its error.
-fn invalid_variable(combined: &mut Json, overrides: &[Override<'_>]) -> Option<Error> {
-    // Go backwards, because the last variable for a key is the one in effect. `take` removes the key, so an earlier
-    // variable for the same key is skipped.
-    for &Override { variable, key, text } in overrides.iter().rev() {
-        let is_in_effect = take(combined, key).is_some_and(|value| value.as_str() == Some(text));
-        if is_in_effect && let Some(error) = check_variable_alone(variable, key, text) {
-            return Some(error);
-        }
-    }
-    None
-}
-
 /// Returns the flags without the store settings, which apply only to the store of the first source.
 fn without_store(flags: &Flags) -> Flags {
     Flags {
@@ -503,33 +474,7 @@ fn without_store(flags: &Flags) -> Flags {
 }
 
 /// Whether the file's endpoint belongs to Alibaba Cloud OSS, and is not one of its S3-compatible endpoints.
-fn has_endpoint_of_oss(file: &Json) -> bool {
-    let endpoint = file.get("endpoint").and_then(Json::as_str).unwrap_or_default();
+fn has_endpoint_of_oss(file: &Object) -> bool {
+    let endpoint = file.get("endpoint").and_then(Value::as_str).unwrap_or_default();
     endpoint.contains(".aliyuncs.com") && !endpoint.contains("s3.")
-}
-
-/// Clears the values in the section `peers`, unless `peers.listen` turns the sharing of blocks on. The keys stay, so
-/// that a misspelled key is still reported.
-fn forget_unused_peers(combined: &mut Json) {
-    if let Some(listen) = take(combined, "peers.listen")
-        && !lenient::is_unset(&listen)
-    {
-        set(combined, "peers.listen", listen);
-    } else if let Some(Json::Object(entries)) = value_of(combined, "peers") {
-        for (_, value) in entries {
-            *value = Json::Null;
-        }
-    }
-}
-
-/// Checks one environment variable in isolation. Returns the error if its value is invalid for this key.
-fn check_variable_alone(variable: &'static str, key: &str, text: &str) -> Option<Error> {
-    let mut alone = Json::Object(Vec::new());
-    set(&mut alone, key, Json::String(text.to_owned().into()));
-    let problem = lenient::from_json::<Flags>(&alone).err()?.to_string();
-
-    let value = escape_control(text);
-    // The message begins with the key and the value. Drop that part, because the error names the variable instead.
-    let wanted = problem.strip_prefix(&format!("{key} = '{value}': ")).unwrap_or(&problem).to_owned();
-    Some(Error::invalid_value(variable, value, wanted))
 }

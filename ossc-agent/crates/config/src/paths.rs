@@ -87,13 +87,37 @@ mod tests {
 
     #[test]
     fn invalid_path_error_names_setting_and_value() {
-        for typed in
-            ["", "\"\"", "\"/models/x", "/models/x'", "/a\nb", "$HOME/x", "${X}", "oss://b/x", "~u/x"]
-        {
+        for typed in [
+            "",
+            "\"\"",
+            "\"/models/x",
+            "/models/x'",
+            "/a\tb",
+            "“/models/x”",
+            "/caf\u{fffd}",
+            "$HOME/x",
+            "${X}",
+            "oss://b/x",
+            "~u/x",
+        ] {
             let error =
                 normalize("MODEL_DIR", Path::new(typed), &Environment::default()).unwrap_err().to_string();
             let shown = format!("MODEL_DIR = '{}'", escape_control(typed));
             assert!(error.starts_with(&shown) && error.ends_with("/models/qwen"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_secret_in_place_of_a_path_is_not_shown() {
+        for typed in [
+            "-----BEGIN PRIVATE KEY----- HUSH",
+            r#"{"AccessKeySecret": "HUSH"}"#,
+            "[default]\naws_secret_access_key = HUSH\n",
+            "https://u:HUSH@host/key",
+            "az://container/model?sig=HUSH",
+        ] {
+            let error = normalize("key", Path::new(typed), &Environment::default()).unwrap_err().to_string();
+            assert!(!error.contains("HUSH"), "{error}");
         }
     }
 }

@@ -22,13 +22,14 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
+use super::config_file::Object;
 use super::merge::{Merged, given_urls, merge};
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
     Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url, whole_series,
 };
-use ossc_base::text::{escape_control, normalize_key, unquote};
+use ossc_base::text::{CURLY_QUOTES, escape_control, unquote};
 use ossc_base::{BlockSize, ByteSize, Json, env_vars};
 use ossc_origin::{CredentialSource, SettingError, Variables as _};
 use ossc_spec::{CopyRule, ProgramMemory, VolumeLayout};
@@ -66,32 +67,22 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
 
 /// Merges the settings of `run`.
 ///
-/// A broken default configuration file is ignored where possible. That file belongs to the node's service, and must not
-/// keep a user's program from starting.
+/// A default configuration file that this user cannot read belongs to the node's service alone. Any other fault of the
+/// file is an error, because the file may name a proxy.
 pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, Error> {
-    let file_error = match read_file(flags, env) {
-        Ok((file, path)) => return merge(flags, env, file, &path),
-        Err(error) if flags.config.is_some() => return Err(error),
-        Err(error) => error,
+    let (file, path) = match read_file(flags, env) {
+        Err(Error::Read { .. }) if flags.config.is_none() => Default::default(),
+        result => result?,
     };
-
-    let without_file = merge(flags, env, Json::Null, Path::new(""));
-    let needs_no_file = |merged: &Merged| {
-        check(flags, merged, env)
-            .is_ok_and(|config| config.hub_cache.is_some() || config.run.named_by.is_some())
-    };
-    // Ignore a file that cannot be read at all. Ignore an invalid file only if the load needs none of its settings. No
-    // setting is needed if the model goes into a hub's cache, or if the program's command names the model.
-    if matches!(file_error, Error::Read { .. }) || without_file.as_ref().is_ok_and(needs_no_file) {
-        without_file
-    } else {
-        Err(file_error)
-    }
+    merge(flags, env, file, &path)
 }
 
 /// Builds an agent's configuration from a configuration file and an environment, without flags. `name` identifies the
 /// file in messages.
 pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config, Error> {
+    let invalid = |problem| Error::Invalid { path: name.to_owned(), problem };
+    let file = config_file::from_json(&file).map_err(invalid)?;
+
     let flags = Flags::default();
     check(&flags, &merge(&flags, env, file, name)?, env)
 }
@@ -158,6 +149,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
     let Merged { settings, program, .. } = merged;
     let mut warnings = config_warnings(env, merged);
     refuse_visible_password(flags)?;
+    refuse_curly_quotes(settings)?;
     let (load, url_cache) = load_spec(flags, merged, env, &mut warnings)?;
     warnings.extend(anonymous_warnings(&load.sources, merged, env));
 
@@ -521,7 +513,7 @@ fn secret_values(env: &Environment) -> SecretVariables {
 /// Reading ahead also speeds up a program for which ossc loads no model. So this function ignores all errors in the
 /// settings.
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
-    let (file, path) = read_file(flags, env).unwrap_or((Json::Null, PathBuf::new()));
+    let (file, path) = read_file(flags, env).unwrap_or_default();
     let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
     let no_warm = merged.map_or(flags.no_warm, |merged| merged.settings.no_warm);
 
@@ -549,7 +541,7 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
         Err(Error::Read { source, .. })
             if flags.config.is_none() && source.kind() == ErrorKind::PermissionDenied =>
         {
-            (Json::Null, PathBuf::new())
+            (Object::new(), PathBuf::new())
         }
         result => result?,
     };
@@ -602,9 +594,7 @@ fn directory(
     let is_for_hub = given_urls(flags, env).first().is_some_and(|url| source_url::is_hub_url(url));
     config_file::remove_placeholders(&mut file, is_for_hub);
 
-    let text = config_file::take(&mut file, key);
-    let text = text.as_ref().and_then(Json::as_str).map(unquote).filter(|text| !text.is_empty());
-    Ok(text.map(PathBuf::from))
+    Ok(file.get(key).and_then(|value| value.as_str()).map(PathBuf::from))
 }
 
 fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
@@ -617,12 +607,12 @@ fn required_model_dir(named: Option<PathBuf>) -> Result<PathBuf, Error> {
 }
 
 /// The configuration file and its path, both empty if there is none.
-fn read_file(flags: &Flags, env: &Environment) -> Result<(Json, PathBuf), Error> {
+fn read_file(flags: &Flags, env: &Environment) -> Result<(Object, PathBuf), Error> {
     let default = Path::new(DEFAULT_CONFIG_PATH);
     let path = match &flags.config {
         Some(path) => env.path("--config", path)?,
         None if default.exists() => default.to_owned(),
-        None => return Ok((Json::Null, PathBuf::new())),
+        None => return Ok((Object::new(), PathBuf::new())),
     };
 
     Ok((config_file::read(&path)?, path))
@@ -645,14 +635,24 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
         if let Some(value) = env.get_raw(name).filter(|value| value.contains(" #")) {
             warnings.push(format!(
                 "{name} = '{}' contains ' #'; hint: if a comment begins there, write it on a line of its own",
-                escape_control(value)
+                source_url::shown(value)
             ));
         }
     }
 
-    warnings.extend(unknown.iter().map(|key| match &*normalize_key(key) {
-        "fastlist" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
-        _ => format!("unknown configuration key '{}' ignored; hint: check its spelling", escape_control(key)),
+    warnings.extend(unknown.iter().map(|key| {
+        match key.as_str() {
+            "fastList" => "fastList has no effect: one listing is enough for the whole load".to_owned(),
+            "broadcast" => {
+                "broadcast has no effect; hint: to let nodes share a download, set the same OSSC_PEERS_KEY \
+                        and OSSC_PEERS on all of them"
+                    .to_owned()
+            }
+            _ => format!(
+                "unknown configuration key '{}' ignored; hint: check its spelling",
+                escape_control(key)
+            ),
+        }
     }));
 
     if settings.exit_when_complete && !settings.command.is_empty() {
@@ -732,6 +732,17 @@ fn refuse_visible_password(flags: &Flags) -> Result<(), Error> {
     ))
 }
 
+/// Refuses a pattern in curly quotes, which would silently match no file.
+fn refuse_curly_quotes(settings: &Flags) -> Result<(), Error> {
+    let mut patterns = settings.include.iter().chain(&settings.exclude);
+    match patterns.find(|pattern| unquote(pattern).starts_with(CURLY_QUOTES)) {
+        Some(pattern) => {
+            Err(Error::invalid_value("pattern", pattern, "it is in curly quotes; hint: use straight quotes"))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Checks that the size in the setting `name` is not 0. `advice` tells the user what to write instead.
 fn nonzero_size(
     name: &'static str,
@@ -752,7 +763,7 @@ fn otlp_endpoint(text: &str) -> Result<Uri, Error> {
         Error::invalid_value(
             "otlp",
             text,
-            "write the address of a collector without TLS, such as http://127.0.0.1:4318",
+            "write the address of a collector without TLS or a login, such as http://127.0.0.1:4318",
         )
     })
 }

@@ -53,19 +53,19 @@ fn a_replaced_setting_need_not_be_valid() {
     for (json, variable, words) in [
         (r#"{"logLevel": {}}"#, None, vec!["--log-level", "warn"]),
         (r#"{"requestTimeoutSec": {}}"#, None, vec!["--request-timeout", "5"]),
-        (r#"{"expire_time_sec": {}}"#, None, vec!["--expire-time", "5"]),
+        (r#"{"expireTimeSec": {}}"#, None, vec!["--expire-time", "5"]),
         (r#"{"prefetch": {"vcpus": {}}}"#, None, vec!["--threads", "2"]),
-        (r#"{"prefetch": {"prefetchWorkers": {}}}"#, None, vec!["--connections", "2"]),
+        (r#"{"prefetch": {"workers": {}}}"#, None, vec!["--connections", "2"]),
         (r#"{"warm": {}}"#, None, vec!["--no-warm"]),
         (r#"{"warm": {}}"#, Some(("OSSC_WARM", "off")), vec![]),
         ("{}", Some(("OSSC_WARM", "maybe")), vec!["--no-warm"]),
         ("{}", Some(("OSSC_IN_MEMORY", "auto")), vec!["--in-memory"]),
-        (r#"{"http_host": {}}"#, Some(("OSSC_HTTP_HOST", "a")), vec![]),
+        (r#"{"httpHost": {}}"#, Some(("OSSC_HTTP_HOST", "a")), vec![]),
         (r#"{"httpHost": {}}"#, None, vec!["--http-host", "a"]),
         (r#"{"endpoint": {}}"#, Some(("OSS_ENDPOINT", "h")), vec![]),
         (r#"{"from": {}}"#, Some(("OSS_PATH", "oss://models/")), vec![]),
         (
-            r#"{"peers": {"peersListen": {}, "insecure": true}}"#,
+            r#"{"peers": {"listen": {}, "insecure": true}}"#,
             Some(("OSSC_PEERS_LISTEN", "127.0.0.1:1")),
             vec![],
         ),
@@ -89,16 +89,12 @@ fn a_replaced_setting_need_not_be_valid() {
     assert!(error.contains("logLevel") && !error.contains("OSSC_IN_MEMORY"), "{error}");
     let listen = ["--in-memory", "--peers-listen", "127.0.0.1:1", "--insecure-peers"];
     assert!(invalid(r#"{"peers": {"gbps": "fast"}}"#, &listen).contains("gbps"));
-    // One file for two versions of the agent.
-    let both = r#"{"ossPath": "oss://old/", "from": "oss://new/", "endpoint": "h", "modelDir": "/m"}"#;
-    let config = with_file(both, Flags::default(), &Environment::default()).unwrap();
-    assert_eq!(config.sources[0].bucket, "old");
 }
 
 #[test]
 fn directories_are_found_beside_invalid_settings() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), r#"{"state_dir": "/s", "modelDir": "'/m'", "blockSize": "x"}"#).unwrap();
+    std::fs::write(file.path(), r#"{"stateDir": "/s", "modelDir": "'/m'", "blockSize": "x"}"#).unwrap();
     let flags = Flags { config: Some(file.path().to_owned()), ..Flags::default() };
     let env = Environment::default();
     assert_eq!(state_dir(&flags, &env).unwrap(), Path::new("/s"));
@@ -131,7 +127,7 @@ fn values_are_normalized_alike_in_file_and_environment() {
         ("OSS_REGION", "cn-beijing"),
         ("OSS_ENDPOINT", "'http://127.0.0.1:9'"),
     ];
-    let json = r#"{"OssPath": " oss:///models/r1/ ", "model_dir": "~/m", "Region": "'cn-beijing'", "endpoint": "http://127.0.0.1:9 ", "request_payer": "Requester",
+    let json = r#"{"ossPath": " oss:///models/r1/ ", "modelDir": "~/m", "region": "'cn-beijing'", "endpoint": "http://127.0.0.1:9 ", "requestPayer": "Requester",
         "pathStyle": "on", "include": "*.{json,txt},a", "warm": "no", }"#;
     let from_env = resolve(&Flags::default(), &Environment::from(typed)).unwrap();
     let from_file = with_file(json, Flags::default(), &Environment::from([("HOME", "/home/u")])).unwrap();
@@ -198,9 +194,10 @@ fn otlp_endpoint_must_be_plain_http() {
     let json = r#"{"otlp": "http://a:4318/v1/traces"}"#;
     assert_eq!(otlp(json, None).unwrap().as_deref(), Some("http://a:4318/v1/traces"));
     assert_eq!(otlp(json, Some("http://b")).unwrap().as_deref(), Some("http://b/"));
-    for refused in ["https://a:4318", "a:4318", "/", ""] {
+    for refused in ["https://a:4318", "a:4318", "/", "", "http://u:HUSH@a:4318"] {
         let error = otlp("{}", Some(refused)).unwrap_err().to_string();
         assert!(error.contains("otlp") && error.contains("http://127.0.0.1:4318"), "{error}");
+        assert!(!error.contains("HUSH"), "{error}");
     }
 }
 
@@ -277,6 +274,11 @@ fn invalid_value_error_names_the_setting() {
         (r#"{"memoryBudget": "much"}"#, Flags::default(), "memoryBudget"),
         (r#"{"blockSize": "3M"}"#, Flags::default(), "block size"),
         (r#"{"credentials": "magic"}"#, Flags::default(), "credentials"),
+        (r#"{"prefetch": {"vcpus": "8"}}"#, Flags::default(), "prefetch.vcpus: invalid type: string"),
+        (r#"{"prefetch": 8}"#, Flags::default(), "expected an object in braces"),
+        (r#"{"exclude": [1]}"#, Flags::default(), "exclude: write a string, or a list of strings"),
+        (r#"{"exclude": "“*.bin”"}"#, Flags::default(), "curly quotes"),
+        (r#"["oss://models/"]"#, Flags::default(), "no JSON object"),
         ("{}", Flags { from: vec!["s3://x".into()], ..Flags::default() }, "oss://"),
     ] {
         let error = with_file(json, flags, &env).unwrap_err().to_string();
@@ -297,6 +299,43 @@ fn invalid_value_error_names_the_setting() {
     }
     let error = resolve(&Flags::default(), &Environment::default()).unwrap_err().to_string();
     assert!(error.contains("--oss-path") && error.contains("OSS_PATH"), "{error}");
+}
+
+#[test]
+fn a_setting_in_another_spelling_is_refused_instead_of_dropped() {
+    let env = Environment::from(base_env());
+    for (json, advice) in [
+        (r#"{"origin_proxy": "http://u:HUSH@proxy:1"}"#, r#"write "originProxy""#),
+        (r#"{"CAFILE": "/ca"}"#, r#"write "caFile""#),
+        (r#"{"peers": {"psk-file": "/k"}}"#, r#"write "peers.pskFile""#),
+        (r#"{"prefetch.vcpus": 8}"#, r#"write "prefetch": {"vcpus": ...}"#),
+        (r#"{"sources": ["eth1"]}"#, r#"write "nics""#),
+    ] {
+        let error = with_file(json, Flags::default(), &env).unwrap_err().to_string();
+        assert!(error.ends_with(advice) && !error.contains("HUSH"), "{json}: {error}");
+    }
+}
+
+#[test]
+fn each_switch_takes_the_documented_words() {
+    let command = <Flags as clap::Args>::augment_args(clap::Command::new("x"));
+    let switches = command.get_arguments().filter(|flag| !flag.get_action().takes_values());
+    let keys: Vec<_> = switches.filter_map(|flag| keys::of_field(flag.get_id().as_str())).collect();
+    assert!(keys.contains(&"warm") && keys.contains(&"inMemory"), "{keys:?}");
+
+    for key in keys {
+        let parsed = |value| serde_json::from_value::<Flags>(serde_json::json!({key: value})).unwrap();
+        let [word, boolean] = [serde_json::json!("on"), serde_json::json!(true)].map(parsed);
+        assert_eq!(format!("{word:?}"), format!("{boolean:?}"), "{key}");
+    }
+}
+
+#[test]
+fn a_warning_about_a_url_leaves_out_its_signature() {
+    let env = Environment::from(base_env()).with("OSS_PATH", "az://models/m/?sig=HUSH # ours");
+    let flags = Flags { from: vec!["oss://models/m/".into()], ..Flags::default() };
+    let warnings = with_file("{}", flags, &env).unwrap().warnings.concat();
+    assert!(warnings.contains("OSS_PATH") && !warnings.contains("HUSH"), "{warnings}");
 }
 
 #[test]
@@ -401,7 +440,7 @@ fn source_addresses_are_read_from_http_source_ip() {
 }
 
 #[test]
-fn nics_are_read_under_both_names() {
+fn nics_are_read_from_the_file_and_both_variables() {
     let nics = |json, env: &Environment| {
         let config = with_file(json, Flags::default(), env).unwrap();
         assert!(config.warnings.iter().all(|warning| !warning.contains("unknown")), "{:?}", config.warnings);
@@ -411,10 +450,10 @@ fn nics_are_read_under_both_names() {
 
     let env = Environment::from(base_env());
     assert_eq!(nics(r#"{"nics": ["eth1"]}"#, &env), only("eth1"));
-    assert_eq!(nics(r#"{"sources": ["eth1"]}"#, &env), only("eth1"));
+    assert_eq!(nics(r#"{"nics": "eth1,"}"#, &env), only("eth1"));
 
     let env = env.with("HTTP_SOURCE_IP", "eth2");
-    assert_eq!(nics(r#"{"sources": ["eth1"]}"#, &env), only("eth2"));
+    assert_eq!(nics(r#"{"nics": ["eth1"]}"#, &env), only("eth2"));
     assert_eq!(nics("{}", &env.with("OSSC_NIC", "eth3")), only("eth3"));
 }
 

@@ -79,7 +79,9 @@ pub struct RequestSpan<'a> {
 /// setting with this function.
 #[must_use]
 pub fn is_collector_uri(uri: &Uri) -> bool {
-    uri.scheme_str() == Some("http") && uri.host().is_some_and(|host| !host.is_empty())
+    // A login would not be sent, but would stand in the log.
+    let has_login = uri.authority().is_some_and(|authority| authority.as_str().contains('@'));
+    uri.scheme_str() == Some("http") && uri.host().is_some_and(|host| !host.is_empty()) && !has_login
 }
 
 impl TraceExporter {
@@ -109,7 +111,8 @@ impl TraceExporter {
         let context = load.span_context().clone();
         tracing::info!(
             event = "trace_export_started",
-            %collector,
+            // A query may contain a token.
+            collector = %collector.to_string().split('?').next().unwrap_or_default(),
             trace = %context.trace_id(),
             "exporting an OpenTelemetry trace of the load"
         );
@@ -261,6 +264,7 @@ mod tests {
             ("http://127.0.0.1:4318", true),
             ("http://collector.local/otlp/v1/traces", true),
             ("https://collector.local", false),
+            ("http://user:password@collector.local", false),
             ("collector:4318", false),
             ("/v1/traces", false),
         ] {

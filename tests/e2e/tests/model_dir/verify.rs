@@ -181,7 +181,7 @@ fn verify_detects_corrupt_ready_files() -> anyhow::Result<()> {
 fn verify_uses_the_source_and_proxy_settings_slow() -> anyhow::Result<()> {
     let site = node_with_loaded_model()?;
     site.origin().server().log().clear();
-    let output = verify(&site, &["--source", "127.0.0.9"])?;
+    let output = verify(&site, &["--nic", "127.0.0.9"])?;
     ensure!(output.status.code() == Some(0), "{output:?}");
     let requests = site.origin().server().log().select(|_| true);
     ensure!(!requests.is_empty(), "there were no requests");

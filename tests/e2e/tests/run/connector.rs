@@ -17,9 +17,9 @@ use oss_server::{Fault, Object, Operation, Rule};
 use super::in_memory::{SHARD_BYTES, fill_disk, reader};
 use super::machine::Machine;
 
-/// The Connector's default configuration. An ordinary user can write neither file.
+/// The Connector's default configuration, and a section that ossc lacks. An ordinary user can write neither file.
 const CONFIG: &str = r#"{"logLevel": 1, "logPath": "/proc/ossc/connector.log", "auditPath": "/proc/ossc/audit.log", "expireTimeSec": 120,
-    "prefetch": {"vcpus": 16, "workers": 16}}"#;
+    "prefetch": {"vcpus": 16, "workers": 16}, "broadcast": {"enableBroadcast": true}}"#;
 
 fn connector(action: &str, library: &Path) -> anyhow::Result<Option<i32>> {
     Ok(Command::new(Build::UnderTest.binary()?)
@@ -93,6 +93,7 @@ fn a_program_and_its_children_share_one_load_with_the_connectors_configuration()
     let log = expect_output(&output?, "")?;
     ensure!(log.matches("into memory").count() == 1 && !log.contains("another ossc-agent"), "{log}");
     ensure!(log.contains("logging to standard error") && !log.contains("not needed"), "{log}");
+    ensure!(log.matches("broadcast has no effect").count() == 1, "{log}");
     ensure!(machine.site.origin().bytes_sent() == machine.site.origin().size(), "bytes were sent twice");
     Ok(())
 }

@@ -126,6 +126,7 @@ fn ineffective_connector_settings_cause_warnings() {
     let env = Environment::from(base_env());
     for (json, word) in [
         (r#"{"fastList": {"vcpus": 1, "workers": 16}}"#, "fastList"),
+        (r#"{"broadcast": {"enableBroadcast": true}}"#, "broadcast has no effect"),
         (r#"{"datasetConfig": {"prefetchConcurrency": 24}}"#, "'datasetConfig'"),
         (r#"{"checkpointConfig": {}}"#, "'checkpointConfig'"),
         (r#"{"prefetch": {"novel": 1}}"#, "'prefetch.novel'"),

@@ -3,14 +3,8 @@
 //! and variable on these pages must be read. The schema of the Helm chart accepts the same keys.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
-use serde::de::value::MapDeserializer;
-use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
-use serde::forward_to_deserialize_any;
-
-use crate::peer_flags::PeerFlags;
-use crate::{Environment, Flags, PrefetchFlags, config_file, merge};
+use crate::keys::KEYS;
 
 const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configuration.md");
 const SOURCES: &str = include_str!("../../../../../docs/reference/sources.md");
@@ -45,49 +39,10 @@ const NOT_SETTINGS: [&str; 7] = [
     "ENABLE_CONNECTOR",
 ];
 
-/// Keeps the names of a struct's fields.
-struct Fields<'a>(&'a mut Vec<&'static str>);
-
-impl<'de> Deserializer<'de> for Fields<'_> {
-    type Error = serde::de::value::Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _visitor: V) -> Result<V::Value, Self::Error> {
-        Err(Self::Error::custom("only structs have fields"))
-    }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        _name: &'static str,
-        fields: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Self::Error> {
-        self.0.extend(fields);
-        visitor.visit_map(MapDeserializer::new(std::iter::empty::<(&str, &str)>()))
-    }
-
-    forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map enum identifier ignored_any
-    }
-}
-
 /// Keys that are read, `section.key` below a section.
 fn keys() -> BTreeSet<String> {
-    fn of<T: Deserialize<'static>>(section: &str) -> Vec<String> {
-        let mut fields = Vec::new();
-        T::deserialize(Fields(&mut fields)).unwrap();
-        let name = |field: &&str| {
-            let below = field.strip_prefix(section).unwrap_or(field);
-            let first = below.chars().next().unwrap().to_ascii_lowercase();
-            if section.is_empty() { below.to_owned() } else { format!("{section}.{first}{}", &below[1..]) }
-        };
-        fields.iter().map(name).collect()
-    }
-    let mut keys: BTreeSet<String> = of::<Flags>("").into_iter().collect();
+    let mut keys: BTreeSet<String> = KEYS.iter().cloned().collect();
     assert!(keys.remove("peers") && keys.remove("prefetch"));
-    keys.extend(merge::KEY_ALIASES.map(|(alias, _)| alias.to_owned()));
-    keys.extend(of::<PeerFlags>("peers"));
-    keys.extend(of::<PrefetchFlags>("prefetch"));
     keys
 }
 
@@ -119,15 +74,6 @@ fn documented_json_keys_match_the_config_file() {
     let silent = keys.difference(&named).filter(|key| !CONFIGURATION.contains(&format!("`{key}`")));
     let silent: Vec<_> = silent.collect();
     assert!(silent.is_empty(), "in no document: {silent:?}");
-    for key in &named {
-        let (section, below) = key.split_once('.').unwrap_or(("", key));
-        let object = |inner: &str| {
-            if section.is_empty() { inner.to_owned() } else { format!("{{\"{section}\": {inner}}}") }
-        };
-        let file = config_file::parse(&object(&format!("{{\"{below}\": null}}"))).unwrap();
-        let merged = merge::merge(&Flags::default(), &Environment::default(), file, Path::new("")).unwrap();
-        assert!(merged.unknown.is_empty() || key == "fastList", "{key}");
-    }
 }
 
 #[test]

@@ -15,6 +15,7 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::{Credentials, parse_expiration};
@@ -125,12 +126,12 @@ impl ParsedKeys {
 
 /// Parses the keys in a JSON document. They may be at the top level, in `Credentials` (an STS response), or in the
 /// current entry of `profiles`.
-fn parse_json(json: &Json) -> Result<Credentials, String> {
-    let (keys, place) = match (json.get("credentials"), json.get("profiles")) {
+fn parse_json(json: &Value) -> Result<Credentials, String> {
+    let (keys, place) = match (json.get("Credentials").or(json.get("credentials")), json.get("profiles")) {
         (Some(inner), _) => (inner, "in Credentials".to_owned()),
-        (None, Some(Json::Array(profiles))) => {
-            let current = json.get("current").and_then(Json::as_str).unwrap_or("default");
-            let is_current = |profile: &&Json| profile.get("name").and_then(Json::as_str) == Some(current);
+        (None, Some(Value::Array(profiles))) => {
+            let current = json.get("current").and_then(Value::as_str).unwrap_or("default");
+            let is_current = |profile: &&Value| profile.get("name").and_then(Value::as_str) == Some(current);
             let place = format!("in profile '{}'", sanitize_for_log(current));
             let profile =
                 profiles.iter().find(is_current).ok_or_else(|| format!("there are no keys {place}"))?;
@@ -140,7 +141,7 @@ fn parse_json(json: &Json) -> Result<Credentials, String> {
     };
 
     let mut parsed = ParsedKeys::default();
-    if let Json::Object(entries) = keys {
+    if let Value::Object(entries) = keys {
         // Reject a field that occurs in two spellings, such as `AccessKeyId` and `access_key_id`.
         let mut spellings = HashMap::new();
         for (name, value) in entries {

@@ -119,14 +119,13 @@ pub(super) async fn find(
 
 /// Parses the text of a configuration, and returns what it contains for a repository.
 pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
-    // Docker accepts an empty file, too.
-    let text = if text.trim().is_empty() { "{}" } else { text.trim_start_matches('\u{feff}') };
+    let text = text.trim_start_matches('\u{feff}');
     let config = Json::parse_foreign(text).map_err(|error| format!("it is not valid JSON: {error}"))?;
 
     // A section of the configuration, such as `auths`, maps names such as `HOST/NAMESPACE` to values. This closure
     // returns the value whose name matches the repository best.
     let closest = |section| {
-        let Json::Object(entries) = config.get(section)? else { return None };
+        let entries = config.get(section)?.as_object()?;
         let ranked = entries.iter().filter_map(|(key, value)| Some((closeness(key, repository)?, value)));
         // Reverse the entries so that the first of equally close entries wins, because `max_by_key` returns the last.
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, value)| value)
@@ -135,7 +134,7 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
     let auth = closest("auths");
     let registry_helper = closest("credHelpers");
     let helper =
-        registry_helper.or(config.get("credsStore")).and_then(Json::as_str).filter(|name| !name.is_empty());
+        registry_helper.or(config.get("credsStore")).and_then(Value::as_str).filter(|name| !name.is_empty());
     // The helper's name becomes part of a shell command, so allow only the characters of a host name.
     if helper.is_some_and(|name| !is_host_name(name)) {
         return Err(
@@ -151,8 +150,12 @@ pub(crate) fn parse(text: &str, repository: &str) -> Result<Entry, String> {
 }
 
 /// Returns the credentials in one entry of the configuration's section `auths`.
-fn keys_in(auth: &Json) -> Option<Credentials> {
-    let field = |name| auth.get(name)?.as_str().filter(|value| !value.is_empty());
+fn keys_in(auth: &Value) -> Option<Credentials> {
+    let field = |name: &str| {
+        // Go's JSON decoder ignores the letter case of a field's name.
+        let (_, value) = auth.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+        value.as_str().filter(|value| !value.is_empty())
+    };
 
     if let Some(token) = field("identitytoken") {
         return Some(user_credentials(REFRESH_TOKEN, token));
@@ -164,8 +167,8 @@ fn keys_in(auth: &Json) -> Option<Credentials> {
 }
 
 /// Returns the first credentials in `auths` that are for the repository's host, but for another namespace.
-fn keys_of_other_namespace(config: &Json, repository: &str) -> Option<Credentials> {
-    let Json::Object(entries) = config.get("auths")? else { return None };
+fn keys_of_other_namespace(config: &Value, repository: &str) -> Option<Credentials> {
+    let entries = config.get("auths")?.as_object()?;
     let (host, _) = split(repository);
 
     entries
