@@ -104,7 +104,6 @@ enum CliCommand {
     /// status is 1 if a check failed.
     Doctor(Box<doctor::Doctor>),
     /// Show, export, import or forget learned read orders
-    #[command(alias = "plan")]
     Order(order::Order),
     /// Compare the files of a model with their source
     Verify(Box<verify::Verify>),
@@ -273,6 +272,7 @@ impl CliCommand {
         }
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -282,42 +282,28 @@ mod tests {
         Cli::command().debug_assert();
         let parse =
             |line: &str| Cli::try_parse_from(["ossc-agent"].into_iter().chain(line.split_whitespace()));
-        let command = parse("--pid 7 -- plan show -x").unwrap();
+        let command = parse("--pid 7 -- order show -x").unwrap();
         assert_eq!(
             (command.task.is_none(), command.flags.command),
-            (true, ["plan", "show", "-x"].map(Into::into).to_vec())
+            (true, ["order", "show", "-x"].map(Into::into).to_vec())
         );
         assert!(parse("").unwrap().task.is_none());
-        assert!(parse("plan show --json").unwrap().task.is_some());
-        assert!(parse("plan forget --state-dir /s --all").unwrap().task.is_some());
+        assert!(parse("order show --json").unwrap().task.is_some());
+        assert!(parse("order forget --state-dir /s --all").unwrap().task.is_some());
         assert!(parse("trace --path /m --format html --output f -- cat /m/x").unwrap().task.is_some());
         assert!(parse("trace cat -n --path").is_ok() && parse("trace --pth x cat").is_err());
-        let Some(CliCommand::Supervise(passed)) = parse("supervise --pid 7 -- plan -x").unwrap().task else {
+        let Some(CliCommand::Supervise(passed)) = parse("supervise --pid 7 -- order -x").unwrap().task else {
             panic!()
         };
-        assert_eq!(passed.arguments, ["--pid", "7", "--", "plan", "-x"]);
-        // As agents of released versions start their keepers.
+        assert_eq!(passed.arguments, ["--pid", "7", "--", "order", "-x"]);
+        // As an agent starts its keeper.
         let started = "keeper --model-dir /m --log-level debug --log-format json --log-path /var/log/ossc";
         assert!(matches!(parse(started).unwrap().task, Some(CliCommand::Keeper(_))));
         for wrong in
-            ["plan", "plan forget", "--pid 7 plan show", "show", "trace", "trace --path x --ready true"]
+            ["order", "order forget", "--pid 7 order show", "show", "trace", "trace --path x --ready true"]
         {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn released_names_are_hidden_aliases() {
-        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).unwrap();
-        for name in ["order", "plan"] {
-            assert!(matches!(parse(&format!("ossc-agent {name} show")).task, Some(CliCommand::Order(_))));
-        }
-        for flag in ["--nic", "--source"] {
-            assert_eq!(parse(&format!("ossc-agent {flag} eth0,10.0.0.2")).flags.nics.len(), 2);
-        }
-
-        let reference = reference(command());
-        assert!(!reference.contains("--source") && !reference.contains("ossc-agent plan"));
     }
 
     #[test]

@@ -22,7 +22,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::filter::{LevelFilter, Targets, filter_fn};
-use tracing_subscriber::fmt::format::{DefaultVisitor, Format, Json, Writer};
+use tracing_subscriber::fmt::format::{DefaultVisitor, Format, Writer};
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriter};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -127,7 +127,7 @@ fn start_with(log: &Log, file: Option<Arc<LogFile>>) {
             builder.map_event_format(Lines::Text).init();
         }
         LogFormat::Human => builder.with_target(false).fmt_fields(TextFields(Hints::Inline)).init(),
-        LogFormat::Json => builder.json().flatten_event(true).map_event_format(Lines::Json).init(),
+        LogFormat::Json => builder.json().flatten_event(true).init(),
     }
 }
 
@@ -180,11 +180,6 @@ enum Lines {
     /// With time and level. The error that ends a command has neither, because commands without a log print their
     /// errors that way too.
     Text(Format),
-    /// JSON, in which the field `target` always begins with `ossc_agent::`.
-    ///
-    /// Programs that read the log select lines by that field. For example, a module of the crate `ossc_gate` appears as
-    /// `ossc_agent::gate::held_readers`.
-    Json(Format<Json>),
 }
 
 impl<S, N> FormatEvent<S, N> for Lines
@@ -207,66 +202,14 @@ where
                 context.format_fields(writer.by_ref(), event)?;
                 writeln!(writer)
             }
-            Self::Json(json) => {
-                let mut line = String::new();
-                json.format_event(context, Writer::new(&mut line), event)?;
-                writer.write_str(&with_common_target(line))
-            }
         }
     }
-}
-
-/// The modules that the JSON log shows below `ossc_agent::agent`.
-///
-/// Earlier releases had the modules there, and programs that read the log may select lines by the old names.
-///
-/// Each pair is the start of a module's path after `ossc_agent::`, and the text that takes its place after
-/// `ossc_agent::agent::`. For example, `ossc_agent::hub_cache::files` becomes `ossc_agent::agent::hub_files`. A longer
-/// prefix comes before a shorter one that would match too.
-const MOVED_MODULES: [(&str, &str); 6] = [
-    ("load::", ""),
-    ("load", "pipeline"),
-    ("run::", ""),
-    ("hub_cache::files", "hub_files"),
-    ("hub_cache::choice", "hub_choice"),
-    ("hub_cache", "hub_cache"),
-];
-
-/// Rewrites the field `target` of a JSON line to begin with `ossc_agent::`.
-///
-/// Editing the JSON as text is safe. Quotation marks in values are escaped, so no value can look like this field.
-fn with_common_target(mut line: String) -> String {
-    const CRATE: &str = r#""target":"ossc_"#;
-    // First turn the name of another crate into a module: `ossc_gate::mode` becomes `ossc_agent::gate::mode`.
-    let crate_name_at = line.rfind(CRATE).map(|start| start + CRATE.len());
-    if let Some(start) = crate_name_at
-        && !line[start..].starts_with("agent::")
-    {
-        // In the log, these modules keep the names of earlier releases. Each pair is the current name and the released
-        // name.
-        for (part, released) in
-            [("modeldir", "store"), ("http::exchange", "origin::http"), ("http", "origin")]
-        {
-            if line[start..].starts_with(part) {
-                line.replace_range(start..start + part.len(), released);
-            }
-        }
-        line.insert_str(start, "agent::");
-    }
-
-    for (module, released) in MOVED_MODULES {
-        let actual_target = format!("{CRATE}agent::{module}");
-        let released_target = format!("{CRATE}agent::agent::{released}");
-        line = line.replacen(&actual_target, &released_target, 1);
-    }
-    line
 }
 
 /// Formats the fields of a plain-text line.
 ///
-/// Omits the fields `event` and `way`, which repeat what the message says. Also omits the field `held`, which has the
-/// same value as the field `waiting`. Control characters are escaped, so that a file name cannot forge a log line or
-/// send commands to a terminal.
+/// Omits the fields `event` and `way`, which repeat what the message says. Control characters are escaped, so that a
+/// file name cannot forge a log line or send commands to a terminal.
 struct TextFields(Hints);
 
 /// Where a plain-text line shows the hints of its message and of its fields.
@@ -316,11 +259,9 @@ impl TextVisitor<'_> {
 
 impl Visit for TextVisitor<'_> {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        if field.name() != "held" {
-            let text = format!("{value:?}");
-            let shown = one_line(self.shown_part(&text));
-            self.fields.record_debug(field, &format_args!("{shown}"));
-        }
+        let text = format!("{value:?}");
+        let shown = one_line(self.shown_part(&text));
+        self.fields.record_debug(field, &format_args!("{shown}"));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -376,24 +317,5 @@ mod tests {
             warning_with_hints(Hints::Inline),
             "ossc-agent: a\\n; hint: x error=\"b; hint: y\\n\" pid=7\n"
         );
-    }
-
-    #[test]
-    fn the_target_of_every_part_begins_with_the_program() {
-        let cases = [
-            ("ossc_gate::held_readers", "ossc_agent::gate::held_readers"),
-            ("ossc_modeldir::open", "ossc_agent::store::open"),
-            ("ossc_bpf", "ossc_agent::bpf"),
-            ("ossc_http::dial", "ossc_agent::origin::dial"),
-            ("ossc_agent::agent::load", "ossc_agent::agent::load"),
-            ("ossc_agent::load::download", "ossc_agent::agent::download"),
-            ("ossc_agent::hub_cache::files", "ossc_agent::agent::hub_files"),
-            ("ossc_agent::run", "ossc_agent::run"),
-            ("hyper::client", "hyper::client"),
-        ];
-        for (target, expected) in cases {
-            let line = |target| format!(r#"{{"message":"\"target\":\"ossc_x","target":"{target}"}}"#);
-            assert_eq!(with_common_target(line(target)), line(expected));
-        }
     }
 }

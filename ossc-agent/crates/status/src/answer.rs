@@ -30,7 +30,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
 use super::collect::{Detail, StatusCollector};
-use super::{old_names, prometheus};
+use super::prometheus;
 use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
@@ -305,10 +305,7 @@ fn page_response() -> Response<String> {
 }
 
 fn status_response(state: &ServerState) -> Response<String> {
-    let mut status = serde_json::to_value(state.view.snapshot(Detail::Full)).unwrap_or_default();
-    // Scripts may still read the field names of earlier releases, so add each renamed field under its old name too.
-    old_names::add(&mut status);
-    json_response(&status)
+    json_response(&state.view.snapshot(Detail::Full))
 }
 
 fn method_not_allowed(listener: Listener) -> Response<String> {

@@ -24,7 +24,6 @@ use serde_json::Value;
 
 use super::answer::{CONTROL_SOCKET, EvictResult, PrefetchResult};
 use super::discovery::{self, Address, Owner, SocketKind};
-use super::old_names;
 use super::snapshot::{Snapshot, VERSION};
 use ossc_http::exchange::round_trip;
 use ossc_http::with_timeout;
@@ -156,16 +155,15 @@ impl Client {
 
     /// The parsed status.
     pub async fn status(&self) -> Result<Snapshot, Error> {
-        let mut status: Value = self.parse(&self.json().await?)?;
-
+        let status: Value = self.parse(&self.json().await?)?;
         let version = status["version"].as_u64().unwrap_or(0);
-        if version != u64::from(VERSION) {
-            return Err(Error::Version(version));
-        }
 
-        // An older agent sends some fields under old names. Convert those to the current names.
-        old_names::replace(&mut status);
-        serde_json::from_value(status).map_err(|error| self.no_response(error))
+        // An earlier version will do if it has all fields, as the agent has that still runs during an upgrade.
+        match serde_json::from_value(status) {
+            Ok(snapshot) if version <= u64::from(VERSION) => Ok(snapshot),
+            Err(error) if version == u64::from(VERSION) => Err(self.no_response(error)),
+            _ => Err(Error::Version(version)),
+        }
     }
 
     /// Cancels the load, as SIGINT does.

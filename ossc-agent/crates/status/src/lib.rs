@@ -11,7 +11,6 @@ mod answer;
 mod client;
 mod collect;
 mod discovery;
-mod old_names;
 mod progress;
 mod prometheus;
 mod reader_positions;

@@ -125,9 +125,7 @@ impl ProgressReporter {
             left = left.map(|left| tracing::field::display(format!("{:#}", HumanDuration(left)))),
             files_complete = progress.files.complete,
             files = progress.files.total,
-            // `waiting` and `held` are two names for the same number: the processes that wait for their bytes.
             waiting = progress.held,
-            held = progress.held,
             "loading"
         );
 

@@ -1,8 +1,7 @@
 //! Exports the metrics in the OpenMetrics text format, for Prometheus.
 //!
 //! Most metrics come from a [`Snapshot`] of the load's status. The labelled counters and the histograms of durations
-//! are not in a snapshot, and come directly from the collector. Some metrics are also exported under the name that an
-//! earlier release used. docs/reference/monitoring.md lists all names, and marks the old names.
+//! are not in a snapshot, and come directly from the collector. docs/reference/monitoring.md lists all names.
 //!
 //! The module `snapshot` explains the terms in the help texts, such as ready, held, gate and keeper.
 
@@ -139,11 +138,8 @@ fn register_network(registry: &mut Registry, snapshot: &Snapshot) {
     registry.register("connections", "Active connections to the store, by NIC", connections);
     registry.register("nic_up", "0 while a NIC is not used because requests through it failed", up);
 
-    // The same metric is exported twice. The second name is the old name.
-    for name in ["connections_active", "connections_at_work"] {
-        let active = gauge(snapshot.connections.active.into());
-        registry.register(name, "Connections to the store that may be active now", active);
-    }
+    let active = gauge(snapshot.connections.active.into());
+    registry.register("connections_active", "Connections to the store that may be active now", active);
 }
 
 /// Registers the metrics of the exchange of blocks with *peers*, the other nodes that load the same model.
@@ -153,17 +149,15 @@ fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers_quarantined", help, gauge(sharing.quarantined));
 
     let bytes = &sharing.bytes;
-    // The same five counts are exported twice, and `peer_origin` is the old name. Both lists of label values are in the
-    // order of `counts`.
-    let counts = [bytes.owner, bytes.backup, bytes.fallback, bytes.no_peers, bytes.refetch];
-    for (name, label, reasons) in [
-        ("peer_origin_read", "reason", ["owner", "backup", "fallback", "no_peers", "refetch"]),
-        ("peer_origin", "why", ["own", "stand_in", "escape", "alone", "again"]),
-    ] {
-        let help = "Bytes of blocks that this node requested from the store, by reason";
-        let by_reason = counters(label, reasons.into_iter().zip(counts));
-        registry.register_with_unit(name, help, Unit::Bytes, by_reason);
-    }
+    let reasons = [
+        ("owner", bytes.owner),
+        ("backup", bytes.backup),
+        ("fallback", bytes.fallback),
+        ("no_peers", bytes.no_peers),
+        ("refetch", bytes.refetch),
+    ];
+    let help = "Bytes of blocks that this node requested from the store, by reason";
+    registry.register_with_unit("peer_origin_read", help, Unit::Bytes, counters("reason", reasons));
 
     let help = "Bytes of blocks sent to peers";
     registry.register_with_unit("peer_served", help, Unit::Bytes, counter(bytes.served));
@@ -206,35 +200,23 @@ fn register_requests(registry: &mut Registry, snapshot: &Snapshot, collector: &S
     );
 
     let counts = &snapshot.requests;
-    // The same metric is exported twice. The second name is the old name.
-    for name in ["throttled", "slow_downs"] {
-        registry.register(
-            name,
-            "Responses of the store that asked for fewer requests",
-            counter(counts.throttled),
-        );
-    }
+    let help = "Responses of the store that asked for fewer requests";
+    registry.register("throttled", help, counter(counts.throttled));
     registry.register("blocks_lost", "Blocks that failed after all retries", counter(counts.blocks_lost));
 }
 
 fn register_priorities(registry: &mut Registry, snapshot: &Snapshot) {
-    // `lane` is the old word for `priority`. Each word serves as the prefix of two metrics, and as the name of their
-    // label: `priority_blocks{priority=...}` and `lane_blocks{lane=...}` have the same values.
-    for name in ["priority", "lane"] {
-        let started: Family<Labels<1>, Counter> = Family::default();
-        let queued: Family<Labels<1>, Gauge> = Family::default();
-        for counts in &snapshot.priorities {
-            let labels = [(name, counts.priority.clone())];
-            started.get_or_create(&labels).inc_by(counts.begun_blocks);
-            queued.get_or_create(&labels).set(i64::try_from(counts.queued_blocks).unwrap_or(i64::MAX));
-        }
-
-        let help =
-            "Blocks whose fetch has started, by priority: demand (a reader waits), planned, background";
-        registry.register(format!("{name}_blocks"), help, started);
-        let help = "Missing blocks in the queue, by priority";
-        registry.register(format!("{name}_queued_blocks"), help, queued);
+    let started: Family<Labels<1>, Counter> = Family::default();
+    let queued: Family<Labels<1>, Gauge> = Family::default();
+    for counts in &snapshot.priorities {
+        let labels = [("priority", counts.priority.clone())];
+        started.get_or_create(&labels).inc_by(counts.begun_blocks);
+        queued.get_or_create(&labels).set(i64::try_from(counts.queued_blocks).unwrap_or(i64::MAX));
     }
+
+    let help = "Blocks whose fetch has started, by priority: demand (a reader waits), planned, background";
+    registry.register("priority_blocks", help, started);
+    registry.register("priority_queued_blocks", "Missing blocks in the queue, by priority", queued);
 }
 
 fn register_readers(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
@@ -264,9 +246,7 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, collector: &St
     let accesses = counters("result", [("hit", snapshot.prefetch.hits), ("miss", snapshot.prefetch.misses)]);
     let help =
         "First accesses of readers to blocks: hit if the bytes were ready, miss if the reader had to wait";
-    registry.register("prefetch_accesses", help, accesses.clone());
-    // The old name of the same metric.
-    registry.register("first_accesses", help, accesses);
+    registry.register("prefetch_accesses", help, accesses);
 }
 
 fn gauge(value: u64) -> ConstGauge<u64> {

@@ -9,8 +9,7 @@
 //! the agent restarts, a second process, the *keeper*, keeps the readers held.
 //!
 //! The terminal output, the JSON, the web page and the metrics are all derived from one [`Snapshot`], so that they
-//! cannot contradict each other. docs/reference/monitoring.md describes the JSON. The module `old_names` adds the field
-//! names of earlier releases to the JSON.
+//! cannot contradict each other. docs/reference/monitoring.md describes the JSON.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +17,7 @@ use ossc_peer::{PeerBytes, PeerRequests, PeerSummary};
 
 /// The version of the JSON format. It is incremented when a field is removed or changes its meaning, but not when a
 /// field is added.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// The load at one moment.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -35,7 +34,6 @@ pub struct Snapshot {
     pub state: LoadState,
     /// Whether the layers of a container image are being unpacked. The model then has no files yet, and the counts of
     /// bytes, blocks and files refer to the layers.
-    #[serde(default)]
     pub unpacking: bool,
     /// The kind of fanotify event with which the gate holds readers, such as `pre-content` or `open`.
     ///
@@ -54,35 +52,27 @@ pub struct Snapshot {
     pub files_complete: u64,
     /// Number of files that were complete and have since been evicted, which means that their data was dropped to free
     /// memory.
-    #[serde(default)]
     pub files_evicted: u64,
     /// Number of files that existed already, and are being compared with the objects in the store.
-    #[serde(default)]
     pub files_comparing: u64,
     /// Number of complete files that could not be verified, because the store provides no checksum.
-    #[serde(default)]
     pub files_unverified: u64,
     /// Number of files that exist only in memory.
     ///
     /// In the model directory, a link takes the place of each such file. Only the programs that `ossc-agent run`
     /// started can read these files.
-    #[serde(default)]
     pub files_in_memory: u64,
     /// Number of files in the model.
     pub files_total: u64,
     /// Files that other programs deleted, replaced or truncated while the agent runs. A long list is cut off.
-    #[serde(default)]
     pub displaced: Vec<DisplacedFile>,
     /// Files that the store refuses to deliver, or whose fetch failed permanently. A long list is cut off.
-    #[serde(default)]
     pub refused: Vec<RefusedFile>,
     /// Set if the disk, rather than the network, limits the speed of the load.
     pub disk: Option<DiskBottleneck>,
     /// Names of files in the model directory that do not belong to the model. Only the first hundred are listed.
-    #[serde(default)]
     pub others: Vec<String>,
     /// Evictions of complete files.
-    #[serde(default)]
     pub eviction: EvictionStats,
     /// Progress of reading complete files from the disk ahead of their readers. `None` if no file was complete, or if
     /// reading ahead is disabled.
@@ -101,7 +91,6 @@ pub struct Snapshot {
     /// Requests to the store.
     pub requests: RequestStats,
     /// Blocks by priority, the most urgent first.
-    #[serde(default)]
     pub priorities: Vec<PriorityCounts>,
     /// Programs that read files of the model.
     pub readers: Readers,
@@ -141,7 +130,6 @@ pub enum LoaderKind {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AgentInfo {
     /// Whether the process is the privileged agent or a plain download.
-    #[serde(default)]
     pub kind: LoaderKind,
     /// The version of ossc that the process runs.
     pub version: String,
@@ -281,10 +269,8 @@ pub struct PeerSharing {
     /// Requests to peers, and their answers.
     pub requests: PeerRequests,
     /// Addresses of other nodes that use the same name as this node. No blocks are shared with these nodes.
-    #[serde(default)]
     pub same_name: Vec<String>,
     /// The other nodes. A long list is cut off, and keeps the nodes that exchanged the most bytes.
-    #[serde(default)]
     pub nodes: Vec<PeerSummary>,
 }
 

@@ -50,7 +50,7 @@ groups:
           summary: The object store refuses requests of {{ $labels.instance }} with {{ $labels.status }} {{ $labels.code }}
           description: "403: credentials or permission. 404, 412: the object was removed or replaced during the load."
       - alert: OsscThrottled
-        expr: rate(ossc_slow_downs_total[5m]) > 0.1
+        expr: rate(ossc_throttled_total[5m]) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -132,7 +132,7 @@ fn evicted_file_frees_its_space_and_is_fetched_again_slow() -> anyhow::Result<()
         ensure!(path.metadata()?.len() == SHARD && path.metadata()?.modified()? == modified);
         let shown = status(port)?;
         ensure!(shown["state"] == "complete" && shown["files_evicted"] == 1, "{shown}");
-        ensure!(shown["files"][0]["state"] == "evicted" && shown["room"]["evictions"] == 1, "{shown}");
+        ensure!(shown["files"][0]["state"] == "evicted" && shown["eviction"]["evictions"] == 1, "{shown}");
         let metrics = metrics(port)?;
         ensure!(metrics.get("ossc_evictions_total{cause=\"asked\"}") == Some(&1.0), "{metrics:?}");
         ensure!(metrics.get("ossc_files_evicted") == Some(&1.0), "{metrics:?}");

@@ -146,7 +146,7 @@ fn compare(site: &TestNode, port: SocketAddr) -> anyhow::Result<Value> {
     ensure!(output.status.success(), "{}", stderr(&output));
     let from_command: Value = serde_json::from_slice(&output.stdout)?;
     for json in [&from_command, &status(port)?] {
-        ensure!(number(json, "/version")? == 1.0);
+        ensure!(number(json, "/version")? == 2.0);
         ensure!(number(json, "/sources/0/received_bytes")? == float(sent), "{sent} bytes were sent: {json}");
         ensure!(number(json, "/bytes/ready")? == float(sent), "{sent} bytes were sent: {json}");
         ensure!(number(json, "/bytes/total")? == float(site.origin().size()), "{json}");
@@ -165,13 +165,11 @@ fn compare(site: &TestNode, port: SocketAddr) -> anyhow::Result<Value> {
         ("ossc_files_complete", "/files_complete"),
         ("ossc_blocks_ready", "/blocks/ready"),
         ("ossc_readers_held", "/readers/held"),
-        ("ossc_lane_blocks_total{lane=\"demand\"}", "/lanes/0/begun_blocks"),
-        ("ossc_lane_queued_blocks{lane=\"demand\"}", "/lanes/0/queued_blocks"),
         ("ossc_priority_blocks_total{priority=\"demand\"}", "/priorities/0/begun_blocks"),
         ("ossc_priority_queued_blocks{priority=\"demand\"}", "/priorities/0/queued_blocks"),
-        ("ossc_lane_blocks_total{lane=\"background\"}", "/lanes/2/begun_blocks"),
-        ("ossc_lane_queued_blocks{lane=\"background\"}", "/lanes/2/queued_blocks"),
-        ("ossc_first_accesses_total{result=\"miss\"}", "/foresight/misses"),
+        ("ossc_priority_blocks_total{priority=\"background\"}", "/priorities/2/begun_blocks"),
+        ("ossc_priority_queued_blocks{priority=\"background\"}", "/priorities/2/queued_blocks"),
+        ("ossc_prefetch_accesses_total{result=\"miss\"}", "/prefetch/misses"),
     ] {
         let (metric, number) = (metric(name)?, number(&from_command, path)?);
         ensure!(metric == number, "{name} is {metric}, {path} is {number}");
@@ -193,7 +191,7 @@ fn status_metrics_and_audit_log_agree_with_the_server() -> anyhow::Result<()> {
     ensure!(waiting["pid"] == pid && waiting["program"] == "cat" && waiting["start"] == 0, "{status}");
     ensure!(waiting["file"] == site.origin().files()[2].name.as_str(), "{status}");
     ensure!(status["files"][2]["blocks"].as_str().is_some_and(|blocks| blocks.contains('h')), "{status}");
-    ensure!(number(&status, "/lanes/0/queued_blocks")? > 0.0, "a reader waits: {status}");
+    ensure!(number(&status, "/priorities/0/queued_blocks")? > 0.0, "a reader waits: {status}");
     let text = run_subcommand(&site.model_dir(), &["status"])?;
     let text = String::from_utf8(text.stdout)?;
     ensure!(text.contains("READERS THAT WAIT: 1") && text.contains(&format!("cat ({pid})")), "{text}");
@@ -202,8 +200,8 @@ fn status_metrics_and_audit_log_agree_with_the_server() -> anyhow::Result<()> {
     ensure!(status["state"] == "complete" && number(&status, "/eta_seconds")? == 0.0, "{status}");
     ensure!(number(&status, "/bytes/ready")? == float(site.origin().size()), "{status}");
     ensure!(number(&status, "/readers/held")? == 0.0 && number(&status, "/readers/denied_total")? == 0.0);
-    let lanes = status["lanes"].as_array().context("no lanes")?;
-    let sum = |name: &str| lanes.iter().filter_map(|lane| lane[name].as_f64()).sum::<f64>();
+    let priorities = status["priorities"].as_array().context("no priorities")?;
+    let sum = |name: &str| priorities.iter().filter_map(|counts| counts[name].as_f64()).sum::<f64>();
     ensure!(
         sum("begun_blocks") >= number(&status, "/blocks/total")? && sum("queued_blocks") == 0.0,
         "{status}"

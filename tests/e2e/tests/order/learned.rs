@@ -230,7 +230,7 @@ fn learned_order_is_that_of_the_command_and_its_children() -> anyhow::Result<()>
 
     let mut show = Command::new(Build::UnderTest.binary()?);
     // The command's released name.
-    show.args(["plan", "show", "--json", "--state-dir"]).arg(site.state_dir()).arg(site.origin().path());
+    show.args(["order", "show", "--json", "--state-dir"]).arg(site.state_dir()).arg(site.origin().path());
     let shown: Value = serde_json::from_slice(&show.output()?.stdout).context("the JSON of order show")?;
     let learned = &shown["models"][0]["commands"];
     let order = json!([{ "key": site.origin().files()[0].key(), "start": 0, "end": READ_BY_COMMAND }]);
