@@ -1,14 +1,13 @@
 //! Finds the options on a command line that only an agent uses.
 //!
-//! The agent is the long-running process that loads a model while programs read it. Other commands accept the agent's
-//! options too, but ignore them with a warning.
+//! `download` and `verify` refuse them. `run` needs an agent for them.
 
 use ossc_config::{Flags, OnChange};
 
 /// Returns the agent's options that this command line contains.
 ///
 /// Environment variables and the configuration file are not checked. An agent on the same machine may share those
-/// settings, so they deserve no warning.
+/// settings, so they are no mistake.
 pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str> + use<> {
     let options = [
         (flags.copy_dir.is_some(), "--copy-dir"),

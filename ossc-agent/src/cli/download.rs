@@ -51,6 +51,7 @@ pub(super) struct Download {
 
     /// Directory for the files [default: for a hub its cache, for one object the current directory, otherwise the
     /// last name in SOURCE, with its tag]. For one object, this may also be a file name with its extension
+    #[arg(conflicts_with = "model_dir")]
     dir: Option<PathBuf>,
 
     /// Download into the cache in which `ossc-agent run vllm serve SOURCE` finds the model
@@ -107,11 +108,12 @@ impl Download {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         let started = Instant::now();
-        let AccessFlags(mut given) = self.access;
-
-        let mut ignored = take_ignored_options(&mut given);
-        if self.dir.is_some() && given.model_dir.is_some() {
-            ignored.push(("--model-dir", "the files go into the DIR after the source"));
+        let AccessFlags(given) = self.access;
+        if let Some(Unusable { option, advice }) = unusable_option(&given) {
+            return exit::with_message(
+                format_args!("a download cannot take {option}; hint: {advice}"),
+                Exit::USAGE,
+            );
         }
 
         let dir = self.dir.or(given.model_dir);
@@ -143,9 +145,6 @@ impl Download {
             Ok(config) => config,
             Err(exit) => return exit,
         };
-        for (option, advice) in ignored {
-            tracing::warn!(event = "option_ignored", "{option} has no effect on a download; hint: {advice}");
-        }
 
         // The secrets are now in `config`. Wipe them from the environment, so that /proc/PID/environ no longer shows
         // them.
@@ -194,42 +193,31 @@ impl Download {
     }
 }
 
-/// Removes the options that a download cannot honor, and returns each option with advice on what to do instead.
-///
-/// A script may pass the same options to the agent and to `download`, so these options cause a warning, not an error.
-///
-/// Two kinds of setting cause no warning at all:
-///
-/// - Environment variables and the configuration file, because they may be meant for the node's agent.
-/// - Options about programs that wait for bytes, such as deadlines, because a download makes no program wait.
-fn take_ignored_options(flags: &mut Flags) -> Vec<(&'static str, &'static str)> {
-    let options = [
-        (flags.offline, "--offline", "`ossc-agent run --offline PROGRAM` uses the local files"),
-        (!flags.command.is_empty(), "the PROGRAM", "`ossc-agent run` starts one"),
-        (has_log_file(flags), "--log-path", "redirect its standard error"),
-        (flags.in_memory, "--in-memory", "name a directory on a tmpfs, such as /dev/shm"),
-    ];
+/// An option that a download cannot obey.
+struct Unusable {
+    option: &'static str,
+    /// What to do instead.
+    advice: &'static str,
+}
 
-    let mut ignored = Vec::new();
-    for (is_given, option, advice) in options {
-        if is_given {
-            ignored.push((option, advice));
-        }
-    }
-    // These options need a running agent. They include `--copy-dir` and `--on-change`.
-    for option in agent_options(flags) {
-        ignored.push((option, "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`"));
-    }
-
-    // Reset these options, because they would change the load. The other ignored options can stay, because only an
-    // agent reads them.
-    flags.offline = false;
-    flags.command.clear();
-    flags.in_memory = false;
-    flags.copy_dir = None;
-    flags.on_change = None;
-
-    ignored
+/// Finds the first such option on the command line. Variables and the configuration file are not checked, because they
+/// may be meant for the node's agent.
+fn unusable_option(flags: &Flags) -> Option<Unusable> {
+    let (option, advice) = if flags.offline {
+        ("--offline", "`ossc-agent run --offline PROGRAM` uses the local files")
+    } else if !flags.command.is_empty() {
+        ("a PROGRAM", "`ossc-agent run` starts one")
+    } else if has_log_file(flags) {
+        ("--log-path", "redirect its standard error")
+    } else if flags.in_memory {
+        ("--in-memory", "name a directory on a tmpfs, such as /dev/shm")
+    } else {
+        (
+            agent_options(flags).next()?,
+            "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`",
+        )
+    };
+    Some(Unusable { option, advice })
 }
 
 /// Prints the result of `--dry-run`, and fails if the download would be refused.

@@ -66,8 +66,7 @@ impl Verify {
 
 /// Like [`resolve_config`], for a command that compares files with their source.
 ///
-/// Such a command accepts all options of a load (the download of a model), so that users can reuse the load's command
-/// line. A message names each option that is ignored. Only errors are logged, unless the flags say otherwise.
+/// An option that only a load can obey is refused. Only errors are logged, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
     let load_options = [
         (flags.offline, "--offline"),
@@ -75,15 +74,16 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
         (flags.otlp.is_some(), "--otlp"),
         (flags.http.is_some(), "--http"),
         (has_log_file(&flags), "--log-path"),
-        (!flags.command.is_empty(), "the PROGRAM"),
+        (!flags.command.is_empty(), "a PROGRAM"),
     ];
     let given = load_options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
-    for option in agent_options(&flags).chain(given) {
-        print_message(format_args!("{option} applies only to a load, and has no effect here"));
+    if let Some(option) = agent_options(&flags).chain(given).next() {
+        let message = format_args!("{option} applies only to a load; hint: leave it out");
+        return Err(exit::with_message(message, Exit::USAGE));
     }
 
     let log_level = flags.log_level.or(Some(LogLevel::Error));
-    resolve_config(&Flags { log_level, offline: false, ..flags })
+    resolve_config(&Flags { log_level, ..flags })
 }
 
 /// Resolves a subcommand's settings from its flags and the environment, and starts logging to standard error.

@@ -14,7 +14,7 @@ use e2e::events::named;
 use e2e::origin::{from_store, shards};
 use e2e::scratch::FileSystem;
 use e2e::test_node::TestNode;
-use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Authorization, Config, Dialect};
+use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET, Authorization, Config, Dialect, Operation};
 
 use crate::MIB;
 
@@ -127,8 +127,8 @@ fn config_file_is_read_in_the_encodings_of_editors() -> anyhow::Result<()> {
     let site = site()?;
     let file = site.scratch_dir().join("config.json");
     let json = format!(
-        "// of this node\n{{\n  \"OssPath\": \"{}\", # the model\n  \"model_dir\": \"'{}'\",\n  \
-         \"logLevel\": \"1\",\n  \"prefetch\": {{ \"vcpus\": \"2\", }},\n}}\n",
+        "// of this node\n{{\n  \"ossPath\": \"{}\", // the model\n  \"modelDir\": \"'{}'\",\n  \
+         \"logLevel\": 1,\n  \"prefetch\": {{ \"vcpus\": 2, }},\n}}\n",
         site.origin().path(),
         site.model_dir().display()
     )
@@ -138,6 +138,53 @@ fn config_file_is_read_in_the_encodings_of_editors() -> anyhow::Result<()> {
         fs::write(&file, bytes)?;
         load(&site, &site.agent().env_remove("OSS_PATH").env_remove("MODEL_DIR").option("--config", &file))?;
     }
+    Ok(())
+}
+
+#[test]
+fn options_that_a_command_cannot_obey_are_refused() -> anyhow::Result<()> {
+    let site = site()?;
+    let download = site.agent().subcommand("download").arg(site.origin().path()).arg(site.model_dir());
+    let verify = site.agent().subcommand("verify");
+
+    for (command, options) in [
+        (
+            &download,
+            &["--offline", "--in-memory", "--model-dir=m", "--log-path=log", "--pid=1", "--copy-dir=c"],
+        ),
+        (
+            &verify,
+            &["--offline", "--http=0", "--audit-path=a", "--log-path=log", "--cgroup=c", "--expire-time=9"],
+        ),
+    ] {
+        for option in options {
+            let ended = command.clone().arg(option).run()?;
+            ended.expect_status(exit::USAGE)?;
+            let name = option.split('=').next().unwrap_or_default();
+            ensure!(ended.log_text().contains(name), "{option}: {}", ended.log_text());
+        }
+    }
+    ensure!(site.origin().request_count(Operation::List) == 0, "a refused command has asked the store");
+    Ok(())
+}
+
+#[test]
+fn run_does_not_drop_the_proxy_of_an_invalid_default_file() -> anyhow::Result<()> {
+    let site = site()?;
+    let upper = site.scratch_dir().join("etc");
+    fs::create_dir_all(upper.join("oss-connector"))?;
+    fs::write(upper.join("oss-connector/config.json"), r#"{"origin_proxy": "http://u:HUSH@127.0.0.1:1"}"#)?;
+    let script = r#"mount -t overlay overlay -o "lowerdir=$0:/etc" /etc && exec "$@""#;
+
+    // Only the command names the model, so no other setting of the file is needed.
+    let run = site.agent().env_remove("OSS_PATH").subcommand("run");
+    let run = run.command(["vllm", "serve", &site.origin().path()]);
+    let log = run
+        .wrapped_by(["unshare", "--mount", "sh", "-c", script, &upper.to_string_lossy()])
+        .run()?
+        .log_text();
+    ensure!(log.contains("originProxy") && !log.contains("HUSH"), "{log}");
+    ensure!(site.origin().request_count(Operation::List) == 0, "a request went past the proxy");
     Ok(())
 }
 
