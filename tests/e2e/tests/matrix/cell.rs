@@ -35,7 +35,7 @@ dimension! {
         RunHub = "run-hub",
         /// A start script with the variables of the OSS Connector, whose server has no argument in `MODEL_DIR`.
         Connector = "connector",
-        /// A volume of the CSI driver. In memory with a copy it is a claim, and otherwise it names its source.
+        /// A volume of the CSI driver. With `copy-dir` it is a claim, and otherwise it names its source.
         Volume = "volume",
     }
 }
@@ -59,6 +59,8 @@ dimension! {
         Disk = "disk",
         /// `--in-memory`, and a disk with room for a copy.
         MemoryWithCopy = "memory-with-copy",
+        /// `--in-memory` with `--copy-dir`, which only an agent has.
+        CopyDir = "copy-dir",
         /// A full disk. An entrance that does not choose memory by itself gets `--in-memory`.
         MemoryWithoutRoom = "memory-without-room",
     }
@@ -76,9 +78,9 @@ dimension! {
     /// What happens before and during the start. `history` implements the steps.
     History {
         First = "first",
-        Second = "second",
-        /// A second start with an empty page cache, on a disk that the first one has found slow.
+        /// A later start with an empty page cache, on a disk that the first one has found slow.
         ColdCopy = "cold-copy",
+        /// The node has another version than the source.
         Update = "update",
         Outage = "outage",
         RefusedKey = "refused-key",
@@ -185,6 +187,8 @@ impl Cell {
             E::Download | E::DownloadCache | E::Python if place != P::Disk => {
                 "a download has no option for memory"
             }
+            E::Service | E::Volume if place == P::MemoryWithCopy => "an agent's copy is in its `--copy-dir`",
+            _ if place == P::CopyDir && !is_root => "an agent needs root",
             E::Connector if place == P::Disk => "the Connector's line has no option for the disk",
             E::RunHub if source != S::Hub => "only a hub has names",
             E::RunUrl if matches!(source, S::Hub | S::Share) => {
@@ -197,17 +201,15 @@ impl Cell {
             E::Connector if history == H::ExpiredFile && source == S::Hub => {
                 "only the configuration file has the time to expire, and that key is not read for a hub's model"
             }
-            _ if history == H::ColdCopy
-                && (place != P::MemoryWithCopy || is_root || source == S::Modelcar) =>
-            {
+            _ if history == H::ColdCopy && (place != P::MemoryWithCopy || source == S::Modelcar) => {
                 "only the copy of anonymous files measures its disk"
             }
             _ if is_copied && place == P::MemoryWithoutRoom => "a disk with a copy has had room",
             _ if history == H::ExpiredFile && place == P::Disk => {
                 "a file on a disk expires only from the page cache"
             }
-            _ if history == H::ExpiredFile && place == P::MemoryWithCopy && !is_root => {
-                "without root, a file leaves the memory when it has its copy"
+            _ if history == H::ExpiredFile && place == P::MemoryWithCopy => {
+                "without an agent, a file leaves the memory when it has its copy"
             }
             _ if history == H::ExpiredFile && source == S::Modelcar => {
                 "files of compressed layers do not expire"
@@ -231,9 +233,9 @@ impl Cell {
         matches!(self.entrance, Entrance::RunFolder | Entrance::RunUrl | Entrance::RunHub)
     }
 
-    /// Whether the client of a hub waits at its locks, and not in the preloaded library.
+    /// Whether the client of a hub waits at its locks, and not in the preloaded library or the kernel.
     pub(super) fn has_hub_locks(self) -> bool {
-        self.entrance == Entrance::RunHub && (self.place == Place::Disk || self.has_copy_dir())
+        self.entrance == Entrance::RunHub && self.place == Place::Disk
     }
 
     /// Whether the user names the model's directory.
@@ -250,9 +252,25 @@ impl Cell {
             && self.source != SourceKind::Hub
     }
 
-    /// Whether root has a tmpfs for the model, and a directory of its own for the copy.
+    /// Whether the kernel holds the readers. Being root is not enough for that.
+    pub(super) fn has_agent(self) -> bool {
+        matches!(self.entrance, Entrance::Service | Entrance::Volume) || self.has_copy_dir()
+    }
+
+    /// Whether an agent has the model in memory.
+    pub(super) fn has_tmpfs(self) -> bool {
+        self.has_agent() && self.place != Place::Disk
+    }
+
+    /// For a `run` of root that asks for no agent, the same cell of an ordinary user.
+    pub(super) fn twin(self) -> Option<Self> {
+        let has_twin = self.is_run() && self.user == User::Root && !self.has_agent();
+        has_twin.then_some(Self { user: User::Ordinary, ..self })
+    }
+
+    /// Whether an agent has a tmpfs for the model, and a directory of its own for the copy.
     pub(super) fn has_copy_dir(self) -> bool {
-        self.user == User::Root && self.place == Place::MemoryWithCopy
+        self.place == Place::CopyDir
     }
 }
 

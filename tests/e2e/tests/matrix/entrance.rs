@@ -1,6 +1,7 @@
 //! Starts the program through each entrance, as the manual tells users to, and ends it.
 
 use std::io::Write as _;
+use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -8,12 +9,15 @@ use e2e::agent::FILES_VISIBLE;
 use e2e::events::{Event, EventLog, named, text};
 use e2e::fake_systemd::FakeSystemd;
 use e2e::origin::REPOSITORY;
+use e2e::user;
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use serde_json::json;
 
 use super::cell::{Cell, Entrance, History, Place, Program, User};
-use super::model::{FIRST_GGUF_SHARD, SHARDS, TRAINER_FILE, Version};
+use super::model::{EDITED_FILE, FIRST_GGUF_SHARD, SHARDS, TRAINER_FILE, Version};
 use super::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, retry};
+use super::rules::private::UMASK_OF_SERVICE;
 use super::volume::Mount;
 
 /// The program reports that it has read the configuration and one shard.
@@ -35,6 +39,8 @@ pub(super) struct Start<'a> {
     program: Option<Running>,
     /// The daemon has ended or refused the volume, so that no program starts.
     is_refused: bool,
+    /// The number of workers that the server was told to start.
+    workers: usize,
 }
 
 /// The names of the files that the program reads. Only an entrance that knows of an engine may leave one out.
@@ -45,6 +51,7 @@ pub(super) fn wanted_files(cell: Cell) -> impl Iterator<Item = &'static str> {
         .files()
         .iter()
         .map(|file| file.name)
+        .filter(|name| *name != EDITED_FILE)
         .filter(move |name| !is_for_engine || *name != TRAINER_FILE)
         .filter(move |name| !cell.program.reads_gguf() || SHARDS.contains(name))
 }
@@ -60,14 +67,12 @@ pub(super) fn prepare(node: &Node, cell: Cell) -> anyhow::Result<()> {
 
 /// The options of the service and of `run`.
 fn options(node: &Node, cell: Cell) -> Vec<String> {
-    let chooses_memory = cell.is_run();
-    let in_memory =
-        cell.place == Place::MemoryWithCopy || cell.place == Place::MemoryWithoutRoom && !chooses_memory;
+    let in_memory = cell.place == Place::MemoryWithCopy || cell.has_tmpfs();
 
     let options = [
         (true, "--log-format=json".to_owned()),
         // The probes change no byte, and would slow down the reads of all other cells.
-        (cell.user == User::Root, "--no-observe".to_owned()),
+        (cell.has_agent(), "--no-observe".to_owned()),
         (cell.has_model_dir(), format!("--from={}", node.source.url())),
         (cell.has_model_dir(), format!("--model-dir={}", node.model_dir().display())),
         (in_memory, "--in-memory".to_owned()),
@@ -87,6 +92,10 @@ fn program_command(node: &Node, cell: Cell, mount: Option<&Mount>) -> Command {
     let with = |user, words: &[&str]| {
         let mut command = node.command(user, words[0]);
         command.args(&words[1..]).env("FILES", Vec::from_iter(wanted_files(cell)).join(" "));
+        // ossc has not started this program, and can know of it only by its mappings.
+        if matches!(cell.entrance, Entrance::Service | Entrance::Download | Entrance::DownloadCache) {
+            command.env("KEEPS_MAPPED", "1");
+        }
         command
     };
 
@@ -133,15 +142,28 @@ fn find(log: &EventLog, name: &str) -> Option<Event> {
 }
 
 impl<'a> Start<'a> {
+    fn new(node: &'a Node, cell: Cell) -> Self {
+        Self {
+            node,
+            cell,
+            daemon: None,
+            systemd: None,
+            mount: None,
+            program: None,
+            is_refused: false,
+            workers: 0,
+        }
+    }
+
     /// Begins a start, and returns at once.
     pub(super) fn begin(node: &'a Node, cell: Cell) -> anyhow::Result<Self> {
-        let mut start =
-            Self { node, cell, daemon: None, systemd: None, mount: None, program: None, is_refused: false };
+        let mut start = Self::new(node, cell);
         match cell.entrance {
             Entrance::Service => {
                 let mut service = node.command(User::Root, "ossc-agent");
                 service.env("NOTIFY_SOCKET", start.systemd.insert(FakeSystemd::start()?).socket());
-                start.daemon = Some(node.spawn(service.args(options(node, cell)))?);
+                service.args(options(node, cell)).gid(user::ID);
+                start.daemon = Some(node.spawn_with_umask(&mut service, UMASK_OF_SERVICE)?);
             }
             Entrance::Volume => {
                 let (driver, mount) = Mount::begin(node, cell)?;
@@ -153,15 +175,28 @@ impl<'a> Start<'a> {
         Ok(start)
     }
 
+    /// Begins a second start of the same model. A node has only one service and one driver.
+    pub(super) fn begin_another(&self) -> anyhow::Result<Self> {
+        let cell = self.cell;
+        match &self.mount {
+            Some(mount) => Ok(Self { mount: Some(mount.again()?), ..Self::new(self.node, cell) }),
+            None if cell.entrance == Entrance::Service => {
+                let entrance = Entrance::RunFolder;
+                Self::begin(self.node, Cell { entrance, place: Place::Disk, history: History::First, ..cell })
+            }
+            None => Self::begin(self.node, cell),
+        }
+    }
+
     /// Starts the program if its daemon has become ready, as systemd and the kubelet do. Returns whether the start has
     /// ended.
     fn advance(&mut self) -> anyhow::Result<bool> {
-        if let (Some(daemon), None, false) = (&mut self.daemon, &self.program, self.is_refused) {
-            let answer = match &mut self.mount {
-                Some(mount) => mount.answer(),
-                None if find(&daemon.log, FILES_VISIBLE).is_some() => Some(true),
-                None if daemon.process.is_running()? => None,
-                None => Some(false),
+        if self.program.is_none() && !self.is_refused {
+            let answer = match (&mut self.mount, &mut self.daemon) {
+                (Some(mount), _) => mount.answer(),
+                (None, Some(daemon)) if find(&daemon.log, FILES_VISIBLE).is_some() => Some(true),
+                (None, Some(daemon)) => (!daemon.process.is_running()?).then_some(false),
+                (None, None) => Some(false),
             };
             self.is_refused = answer == Some(false);
             if answer == Some(true) {
@@ -198,19 +233,31 @@ impl<'a> Start<'a> {
 
     /// Waits for a report of the program. Returns `None` if the start has ended without it.
     pub(super) fn wait_for_report(&mut self, name: &str) -> anyhow::Result<Option<Event>> {
-        let found = self.wait(name, |start| find(&start.program.as_ref()?.output, name))?;
-
-        // The thread that reads the reports may not have the last one yet.
-        let late =
-            |program: &Running| program.output.wait_for(name, TIME_LIMIT, |line| line.name() == name).ok();
-        Ok(found.or_else(|| self.program.as_ref().and_then(late)))
+        self.wait_for_nth_report(name, 0)
     }
 
-    /// Tells the server to start its worker, and returns the worker's report.
+    fn wait_for_nth_report(&mut self, name: &str, index: usize) -> anyhow::Result<Option<Event>> {
+        let nth = |reports: Vec<Event>| named(&reports, name).nth(index).cloned();
+        let found = self.wait(name, |start| nth(start.program.as_ref()?.output.snapshot()))?;
+
+        // The thread that reads the reports may not have the last one yet.
+        Ok(found.or_else(|| nth(self.program.as_ref()?.output.wait_for_end(TIME_LIMIT))))
+    }
+
+    /// Tells the server to start a worker, and returns the worker's report. Returns `None` if the server has ended.
     pub(super) fn run_worker(&mut self) -> anyhow::Result<Option<Event>> {
         let input = self.program.as_mut().and_then(|program| program.process.child().stdin.as_mut());
-        input.context("no program runs")?.write_all(b"\n")?;
-        self.wait_for_report(WORKER_DONE)
+        if input.is_none_or(|input| input.write_all(b"\n").is_err()) {
+            return Ok(None);
+        }
+
+        self.workers += 1;
+        self.wait_for_nth_report(WORKER_DONE, self.workers - 1)
+    }
+
+    /// The process of the command that leads to the program.
+    pub(super) fn pid(&self) -> anyhow::Result<Pid> {
+        self.program.as_ref().context("no program runs")?.process.pid()
     }
 
     /// What ossc and the program have written to standard error so far.
@@ -219,8 +266,8 @@ impl<'a> Start<'a> {
             .join("\n")
     }
 
-    /// Ends the program and then its daemon, and waits until no process is left. Returns whether all have succeeded.
-    pub(super) fn end(mut self) -> anyhow::Result<bool> {
+    /// Ends the program and its pod. Returns whether the program has succeeded.
+    pub(super) fn end_program(&mut self) -> anyhow::Result<bool> {
         let mut has_succeeded = self.program.is_some();
         if let Some(program) = &mut self.program {
             program.process.child().stdin.take();
@@ -230,6 +277,12 @@ impl<'a> Start<'a> {
         if let Some(mount) = self.mount.take() {
             mount.delete_pod()?;
         }
+        Ok(has_succeeded)
+    }
+
+    /// Ends the program and then its daemon, and waits until no process is left. Returns whether all have succeeded.
+    pub(super) fn end(mut self) -> anyhow::Result<bool> {
+        let mut has_succeeded = self.end_program()?;
 
         if let Some(daemon) = &mut self.daemon
             && daemon.process.is_running()?

@@ -1,5 +1,10 @@
 //! The steps of each history, and what the manual lets the program expect after them.
 
+mod upload;
+
+use std::cell::RefCell;
+use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -9,6 +14,9 @@ use super::entrance::{self, FIRST_SHARD_READ, SERVER_DONE, Start};
 use super::model::{SHARD_BYTES, SHARDS, Version};
 use super::node::{Node, TIME_LIMIT, retry};
 use super::oracle::{Expected, Oracle};
+use super::rules::footprint::Footprint;
+use super::rules::planted::Planted;
+use super::rules::{self, private};
 use super::source::{Hold, Trouble};
 use super::table::{Outcome, Row};
 use super::volume;
@@ -19,13 +27,19 @@ struct Play<'a> {
     row: Row,
     node: &'a Node,
     oracle: &'a Oracle<'a>,
+    planted: Planted,
+    footprint: RefCell<Footprint>,
 }
 
 /// Runs a cell. The calling thread stays in the namespaces of its node.
-pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
+pub(super) fn play(cell: Cell) -> anyhow::Result<Footprint> {
     let row = Row::of(cell)?;
-    let node = Node::new(cell.source)?;
+    let mut node = Node::new(cell.source)?;
     entrance::prepare(&node, cell)?;
+    node.umask = private::UMASK;
+
+    let planted = Planted::default();
+    planted.before_cell(&node, cell)?;
     if cell.program.reads_gguf() {
         node.source.add_gguf_series()?;
     }
@@ -34,8 +48,17 @@ pub(super) fn play(cell: Cell) -> anyhow::Result<()> {
     }
 
     let oracle = Oracle::new(&node);
-    oracle.note(Play { cell, row, node: &node, oracle: &oracle }.run());
-    oracle.verdict()
+    let play = Play { cell, row, node: &node, oracle: &oracle, planted, footprint: RefCell::default() };
+    let played = play.run();
+
+    let mut footprint = play.footprint.take();
+    if played.is_ok() {
+        footprint.add_files(&node)?;
+        rules::check_node(&node, &oracle, &play.planted);
+    }
+    oracle.note(played);
+    oracle.verdict()?;
+    Ok(footprint)
 }
 
 impl Play<'_> {
@@ -47,12 +70,11 @@ impl Play<'_> {
 
         match self.cell.history {
             History::First => self.first_start(),
-            History::Second => self.second_start(),
             History::ColdCopy => self.start_on_cold_copy(),
             History::Update => self.start_after_update(),
             History::Outage => self.start_during_outage(),
             History::RefusedKey => self.start_with_refused_key(),
-            History::DamagedObject if self.cell.entrance == Entrance::RunHub => {
+            History::DamagedObject if self.cell.entrance == Entrance::RunHub && !self.cell.has_agent() => {
                 self.damaged_start_of_hub_client()
             }
             History::DamagedObject => self.start_before_and_after_repair(),
@@ -60,12 +82,6 @@ impl Play<'_> {
             History::ExpiredFile => self.start_with_eviction(),
             History::OtherEntrance | History::Image => self.start_on_earlier_copy(),
         }
-    }
-
-    /// Starts twice. The second start uses the copy of the first.
-    fn second_start(&self) -> anyhow::Result<()> {
-        self.whole_start(self.cell, Version::One, &[])?;
-        self.whole_start(self.cell, Version::One, self.kept(&SHARDS))
     }
 
     /// Starts on a copy that is only on a slow disk, and then on one in the page cache.
@@ -78,23 +94,29 @@ impl Play<'_> {
         self.finish(start, Version::One)?;
         self.node.source.take_sent()?;
         self.node.warm_disk()?;
-        self.whole_start(self.cell, Version::One, &SHARDS).context("on the warm copy")
+        self.start_with_upload(&SHARDS).context("on the warm copy")
     }
 
-    /// Uploads a new version while the program runs, and then starts again.
+    /// Starts on version two, and again when the source has gone back to version one.
     fn start_after_update(&self) -> anyhow::Result<()> {
-        let mut start = Start::begin(self.node, self.cell)?;
-        self.serve(&mut start, Version::One)?;
-        self.node.source.take_sent()?;
         self.node.source.publish(Version::Two)?;
-        self.oracle.outdated_model(self.cell);
-        self.oracle.note(self.finish(start, Version::One).context("after an upload"));
-        self.whole_start(self.cell, Version::Two, self.kept(&SHARDS[1..2])).context("the update")
+        let mut start = Start::begin(self.node, self.cell)?;
+        let folder = self.serve(&mut start, Version::Two)?;
+
+        // The client of a hub would get this edit when version two returns.
+        if self.cell.has_model_dir() || self.cell.is_in_url_cache() {
+            self.planted.in_model(self.cell, &folder)?;
+        }
+        self.finish(start, Version::Two)?;
+
+        self.node.source.take_sent()?;
+        self.node.source.publish(Version::One)?;
+        self.start_with_upload(self.kept(&SHARDS[1..2])).context("the update")
     }
 
-    /// Starts once, and again while the source is down.
+    /// Loads both versions, and starts again while the source is down.
     fn start_during_outage(&self) -> anyhow::Result<()> {
-        self.whole_start(self.cell, Version::One, &[])?;
+        self.start_with_upload(&[])?;
 
         // `--copy-dir` does not replace a registry with compressed layers (docs/reference/sources.md).
         let needs_registry = self.cell.has_copy_dir() && self.cell.source == SourceKind::Modelcar;
@@ -109,16 +131,16 @@ impl Play<'_> {
                     && !(needs_registry && self.cell.is_run())
                     // The copy does not name its commit (docs/reference/versions.md).
                     && !(self.cell.has_copy_dir() && self.cell.entrance == Entrance::RunHub);
-        self.troubled_start(if starts_on_copy { Expected::Model(Version::One) } else { Expected::Error })
+        self.troubled_start(if starts_on_copy { Expected::Model(Version::Two) } else { Expected::Error })
     }
 
-    /// Starts once, and again while the source refuses the key.
+    /// Loads both versions, and starts again while the source refuses the key.
     fn start_with_refused_key(&self) -> anyhow::Result<()> {
-        self.whole_start(self.cell, Version::One, &[])?;
+        self.start_with_upload(&[])?;
         self.node.source.cause(Trouble::RefusesKey)?;
         // The client of a hub decides by itself whether it takes its cache.
         let has_client = self.cell.entrance == Entrance::RunHub;
-        self.troubled_start(if has_client { Expected::ModelOrError(Version::One) } else { Expected::Error })
+        self.troubled_start(if has_client { Expected::ModelOrError(Version::Two) } else { Expected::Error })
     }
 
     /// Starts while an object is damaged, and again after it is repaired.
@@ -128,21 +150,36 @@ impl Play<'_> {
         self.node.source.publish(Version::One)?;
         self.oracle.no_model(self.cell);
         self.node.source.take_sent()?;
-        self.whole_start(self.cell, Version::One, &[]).context("after the repair")
+        self.start_with_upload(&[]).context("after the repair")
     }
 
     /// Lets the program finish after a file was evicted.
     fn start_with_eviction(&self) -> anyhow::Result<()> {
         let mut start = Start::begin(self.node, self.cell)?;
-        self.serve(&mut start, Version::One)?;
+        let folder = self.serve(&mut start, Version::One)?;
         start.wait("an eviction", |start| start.log().contains("file_evicted").then_some(()))?;
-        self.finish(start, Version::One).context("after the eviction")
+
+        let report = start.run_worker()?;
+        self.oracle
+            .reading(self.cell, report, Expected::Model(Version::One))
+            .context("after the eviction")?;
+        self.upload_during(start, &folder)
     }
 
     /// Starts on a copy that another entrance or an image has provided.
     fn start_on_earlier_copy(&self) -> anyhow::Result<()> {
         self.make_copy().context("the earlier copy")?;
-        self.whole_start(self.cell, Version::One, self.kept(&SHARDS))
+
+        // Only its owner can update a copy of root. In the cache of URLs, each user has separate versions.
+        let cell = self.cell;
+        let is_of_root = cell.history == History::Image || cell.entrance == Entrance::Download;
+        if is_of_root && !cell.has_agent() && !cell.is_in_url_cache() {
+            self.whole_start(cell, Version::One, self.kept(&SHARDS))?;
+            if cell.user == User::Ordinary {
+                self.node.hand_over_models()?;
+            }
+        }
+        self.start_with_upload(self.kept(&SHARDS))
     }
 
     /// Whether the model stays on the node after the program exits.
@@ -159,16 +196,23 @@ impl Play<'_> {
         if !self.has_copy() || self.cell.has_copy_dir() && is_tmpfs_empty { &[] } else { shards }
     }
 
-    /// Waits until the server has read this version, and returns when ossc has stored what it is going to store.
-    fn serve(&self, start: &mut Start<'_>, version: Version) -> anyhow::Result<()> {
+    /// Waits until the server has read this version, and until ossc has stored what it is going to store. Returns the
+    /// server's folder.
+    fn serve(&self, start: &mut Start<'_>, version: Version) -> anyhow::Result<PathBuf> {
         let cell = start.cell;
         let report = start.wait_for_report(SERVER_DONE)?;
-        let folder = self.oracle.reading(cell, report, Expected::Model(version))?.context("no folder")?;
+        let folder =
+            self.oracle.reading(cell, report.clone(), Expected::Model(version))?.context("no folder")?;
+        if cell.is_run() {
+            self.footprint.borrow_mut().add_start(self.node, start, &report.context("no report")?)?;
+        }
 
         // `verify` counts an evicted file as incomplete, and a file may expire at any moment.
         self.oracle.whole_model(cell, &folder, self.has_copy() && cell.history != History::ExpiredFile);
 
-        if cell.has_copy_dir() && matches!(cell.history, History::First | History::Outage) {
+        let needs_copy =
+            cell.history == History::Outage || cell.history == History::First && version == Version::One;
+        if cell.has_copy_dir() && needs_copy {
             start.wait("the copy", |start| start.log().contains("disk_copy_completed").then_some(()))?;
         }
         if cell.entrance == Entrance::Volume && cell.history == History::Outage {
@@ -178,7 +222,7 @@ impl Play<'_> {
                 Ok(())
             })?;
         }
-        Ok(())
+        Ok(folder.into())
     }
 
     /// Makes the late worker read this version, and ends the start.
@@ -211,8 +255,9 @@ impl Play<'_> {
     /// Checks what the program of a start reads, and ends the start.
     fn conclude(&self, mut start: Start<'_>, expected: Expected) -> anyhow::Result<()> {
         let report = start.wait_for_report(SERVER_DONE)?;
-        if self.oracle.reading(self.cell, report, expected)?.is_some() {
-            return self.finish(start, Version::One);
+        let folder = self.oracle.reading(self.cell, report, expected)?;
+        if let (Some(_), Expected::Model(version) | Expected::ModelOrError(version)) = (folder, expected) {
+            return self.finish(start, version);
         }
         ensure!(!start.end()?, "the program has no model, but the start has succeeded");
         Ok(())
@@ -222,11 +267,10 @@ impl Play<'_> {
     /// later one can.
     fn damaged_start(&self) -> anyhow::Result<()> {
         let cell = self.cell;
-        let has_gate = cell.user == User::Root && !(cell.is_run() && cell.place == Place::MemoryWithoutRoom);
         let mut start = Start::begin(self.node, cell)?;
         let mut report = start.wait_for_report(SERVER_DONE)?;
 
-        if has_gate && report.as_ref().is_some_and(|report| report.str_field("error").is_empty()) {
+        if cell.has_agent() && report.as_ref().is_some_and(|report| report.str_field("error").is_empty()) {
             self.oracle.logged(&start, "the source is damaged")?;
             report = start.run_worker()?;
         }
@@ -245,7 +289,12 @@ impl Play<'_> {
         if report.is_some_and(|report| report.str_field("error").is_empty()) {
             self.oracle.damaged_copy(self.cell);
         }
-        start.end().map(drop)
+        start.end()?;
+
+        // The damaged file is the client's, so only the user can remove it.
+        fs::remove_dir_all(self.node.hub_cache().join("models--org--name"))?;
+        self.node.source.take_sent()?;
+        self.start_with_upload(&[]).context("after the repair")
     }
 
     fn unserved_start(&self) -> anyhow::Result<()> {
@@ -292,7 +341,7 @@ impl Play<'_> {
         );
         drop(hold);
 
-        self.serve(&mut start, Version::One)?;
+        let served_folder = self.serve(&mut start, Version::One)?;
         self.oracle.note(waiting_status.and_then(|status| self.oracle.awaited_load(status)));
         if let (Some(report), Outcome::Served { is_in_memory, folder, .. }) =
             (start.report(FIRST_SHARD_READ)?, self.row.outcome)
@@ -300,7 +349,7 @@ impl Play<'_> {
             self.oracle.note(self.oracle.place(&report, folder, is_in_memory));
         }
         self.oracle.note(self.expect_message(&start));
-        self.finish(start, Version::One)
+        self.upload_during(start, &served_folder)
     }
 
     /// A first start that is killed or cancelled when it has all but the last shard, and the next start.
@@ -313,13 +362,13 @@ impl Play<'_> {
             self.oracle.cancel(cell)?
         } else {
             // A keeper holds readers for the next agent. When a container exits, both die, and so does the program.
-            self.node.kill(if cell.user == User::Root { "" } else { "ossc" })?;
+            self.node.kill(if cell.has_agent() { "" } else { "ossc" })?;
             true
         };
         drop(hold);
 
-        // The client of a hub fetches the rest itself, unless it has been killed, too.
-        let has_client = cell.has_hub_locks() && (cell.user != User::Root || cell.history == History::Cancel);
+        // The client of a hub fetches the rest itself.
+        let has_client = cell.has_hub_locks();
         let expected = match cell.entrance {
             // The next call of its tree starts the load again (docs/reference/versions.md).
             Entrance::Connector if cell.history == History::Kill => Expected::ModelOrError(Version::One),
@@ -333,6 +382,10 @@ impl Play<'_> {
             self.oracle.no_model(cell);
         }
         self.node.source.take_sent()?;
+        if cell.entrance == Entrance::RunHub {
+            // The client syncs nothing.
+            self.node.sync()?;
+        }
 
         // A load that ends before all files are in memory keeps none of them, unless its tmpfs stays
         // (docs/reference/run.md).
@@ -340,7 +393,7 @@ impl Play<'_> {
         let has_tmpfs =
             cell.history == History::Kill && matches!(cell.entrance, Entrance::Service | Entrance::Volume);
         let here = if is_in_memory && !has_tmpfs { &[] } else { &SHARDS[..2] };
-        self.whole_start(cell, Version::One, here).context("the next start")
+        self.start_with_upload(here).context("the next start")
     }
 
     /// Fails until the running load has all shards but the last one.

@@ -17,6 +17,8 @@ pub(super) const FIRST_GGUF_SHARD: &str = "model-00001-of-00003.gguf";
 pub(super) const LAST_SHARD: &str = SHARDS[2];
 /// A file that no engine reads. An entrance that chooses the files for an engine leaves it out.
 pub(super) const TRAINER_FILE: &str = "checkpoint-500/optimizer.pt";
+/// A file that version two replaces. The program does not read it, so the user can edit it at any time.
+pub(super) const EDITED_FILE: &str = "generation_config.json";
 /// Minimum size of a shard. ossc keeps files below 1 MiB on the disk, and a full disk has room for less than two
 /// shards.
 pub(super) const SHARD_BYTES: usize = 2 << 20;
@@ -69,6 +71,7 @@ fn files(version: u64) -> Vec<File> {
         text("1_Pooling/config.json", 1, json!({"pooling_mode_mean_tokens": true})),
         shard(1, 1),
         shard(2, version),
+        text(EDITED_FILE, version, json!({"top_k": version})),
         text(TRAINER_FILE, 1, json!("the state of an optimizer")),
     ]
 }

@@ -1,5 +1,6 @@
 //! The machine of one cell: a disk, the installed programs, and namespaces of its own.
 
+use std::cell::RefCell;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use e2e::process::{Process, wait_for_exiting};
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::{python, user};
 use nix::mount::{MsFlags, mount};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 
 use super::cell::{SourceKind, User};
@@ -22,22 +24,28 @@ use crate::MIB;
 
 /// The time within which a program must read its model or fail. Only a start that hangs reaches it.
 pub(super) const TIME_LIMIT: Duration = Duration::from_secs(60);
-/// Environment variable that names another `ossc_agent` folder than this tree's, to test another release's agent.
-const PACKAGE_VARIABLE: &str = "OSSC_TEST_PYTHON_PACKAGE";
 /// The Python package, with the programs in `bin`, as `pip install --target` leaves it.
 const SITE: &str = "/run/site";
 pub(super) const CONNECTOR_LIBRARY: &str = "/run/site/libossc_preload.so";
 /// Free bytes that a full disk leaves for placeholders and small files.
 const ROOM_OF_FULL_DISK: u64 = 3 * MIB;
+/// The folder of the home directories.
+pub(super) const HOMES: &str = "/run/home";
+/// 022.
+pub(super) const USUAL_UMASK: Mode = Mode::S_IWGRP.union(Mode::S_IWOTH);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A machine with a source. The thread that creates it must use and drop it.
 pub(super) struct Node {
     pub(super) source: Source,
+    /// The umask of the commands.
+    pub(super) umask: Mode,
     machine: Isolated,
     disk: Scratch,
     /// The commands so far, with their standard error.
-    logs: std::cell::RefCell<Vec<(String, EventLog)>>,
+    logs: RefCell<Vec<(String, EventLog)>>,
+    /// The standard output and error of each command so far.
+    outputs: RefCell<Vec<EventLog>>,
 }
 
 /// A running command.
@@ -56,17 +64,24 @@ pub(super) struct Ended {
 impl Node {
     pub(super) fn new(source: SourceKind) -> anyhow::Result<Self> {
         let agent = Build::UnderTest.binary()?;
-        let own_package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
-        let package = std::env::var_os(PACKAGE_VARIABLE).map_or(own_package, PathBuf::from).canonicalize()?;
+        let package = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/python/ossc_agent");
+        let package = package.canonicalize()?;
         let needed = [agent.parent().context("the agent has no folder")?.to_owned(), package.clone()];
         let machine = isolate(&[&python::directories()[..], &needed].concat())?;
         install(&agent, &package)?;
 
         let disk = Scratch::mounted(FileSystem::Ext4, 96 * MIB)?;
-        let node = Self { source: Source::start(source)?, machine, disk, logs: Default::default() };
+        let node = Self {
+            source: Source::start(source)?,
+            umask: USUAL_UMASK,
+            machine,
+            disk,
+            logs: RefCell::default(),
+            outputs: RefCell::default(),
+        };
 
-        for folder in [home(User::Ordinary), &node.models()] {
-            fs::create_dir_all(folder)?;
+        for folder in [home(User::Ordinary), node.models()] {
+            fs::create_dir_all(&folder)?;
             chown(folder, Some(user::ID), Some(user::ID))?;
         }
         fs::create_dir_all(home(User::Root))?;
@@ -118,12 +133,27 @@ impl Node {
         run(Command::new("find").arg(self.models()).args(["-type", "f", "-exec", "cksum", "{}", "+"]))
     }
 
-    /// Replaces the models by copies, as an image has them. Those of a container are in the lower layer of an overlay.
+    /// Replaces the models by copies, as an image has them, and opens them to the group of the ordinary user. Those of
+    /// a container are in the lower layer of an overlay.
     pub(super) fn pack_image(&self, is_of_container: bool) -> anyhow::Result<()> {
-        let copy = "chmod -R a+rX models; cp -a models image; find models -mindepth 1 -delete";
+        let open = format!("chgrp -R {} models; chmod -R g+rX models", user::ID);
+        let copy = "cp -a models image; find models -mindepth 1 -delete";
         let overlay = "cp -a models upper; mkdir work; mount -t overlay -o lowerdir=image,upperdir=upper,workdir=work image models";
         let unpack = if is_of_container { overlay } else { "mv image/* models" };
-        run(Command::new("sh").args(["-ec", &format!("{copy}; {unpack}")]).current_dir(self.disk()))
+        run(Command::new("sh")
+            .args(["-ec", &format!("{open}; {copy}; {unpack}; sync -f .")])
+            .current_dir(self.disk()))
+    }
+
+    /// Gives the ordinary user the models that root has loaded, for a later update.
+    pub(super) fn hand_over_models(&self) -> anyhow::Result<()> {
+        run(Command::new("chown").args(["-R", &format!("{0}:{0}", user::ID)]).arg(self.models()))?;
+        self.sync()
+    }
+
+    /// Puts on the disk what other programs than ossc have written.
+    pub(super) fn sync(&self) -> anyhow::Result<()> {
+        Ok(nix::unistd::syncfs(fs::File::open(self.disk())?)?)
     }
 
     /// Mounts the disk again without what was not written to it, as after a power cut. Its journal is committed first,
@@ -135,11 +165,11 @@ impl Node {
         self.disk.mount_again()
     }
 
-    /// Unmounts each tmpfs with a model, as a reboot does.
+    /// Unmounts each tmpfs or overlay with a model, as a reboot does.
     pub(super) fn empty_memory(&self) -> anyhow::Result<()> {
         let mounts = fs::read_to_string("/proc/thread-self/mounts")?;
         let points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(Path::new);
-        points.filter(|point| point.starts_with(self.models())).try_for_each(e2e::scratch::unmount)
+        points.rev().filter(|point| point.starts_with(self.models())).try_for_each(e2e::scratch::unmount)
     }
 
     /// Installs the library of the OSS Connector, and gives the machine this configuration file for it.
@@ -164,10 +194,20 @@ impl Node {
     }
 
     pub(super) fn spawn(&self, command: &mut Command) -> anyhow::Result<Running> {
-        let mut process =
-            Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+        self.spawn_with_umask(command, self.umask)
+    }
+
+    pub(super) fn spawn_with_umask(&self, command: &mut Command, mask: Mode) -> anyhow::Result<Running> {
+        // A thread with its own mount namespace has its own umask, too (unshare(2)).
+        let own_mask = umask(mask);
+        let process =
+            Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()));
+        umask(own_mask);
+
+        let mut process = process?;
         let output = EventLog::read_from(process.child().stdout.take().context("no standard output")?);
         let log = EventLog::read_from(process.child().stderr.take().context("no standard error")?);
+        self.outputs.borrow_mut().extend([output.clone(), log.clone()]);
 
         let words = [command.get_program()].into_iter().chain(command.get_args());
         let line = Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ");
@@ -192,6 +232,11 @@ impl Node {
     pub(super) fn transcript(&self) -> String {
         let describe = |(line, log): &(String, EventLog)| format!("$ {line}\n{}", text(&log.snapshot()));
         Vec::from_iter(self.logs.borrow().iter().map(describe)).join("\n")
+    }
+
+    /// All that the commands have printed so far.
+    pub(super) fn outputs(&self) -> Vec<String> {
+        self.outputs.borrow().iter().map(|output| text(&output.snapshot())).collect()
     }
 
     /// The processes of this machine, by their ids.
@@ -234,8 +279,8 @@ pub(super) fn retry<T>(limit: Duration, mut check: impl FnMut() -> anyhow::Resul
     }
 }
 
-fn home(user: User) -> &'static Path {
-    Path::new(if user == User::Root { "/run/home/root" } else { "/run/home/user" })
+fn home(user: User) -> PathBuf {
+    Path::new(HOMES).join(if user == User::Root { "root" } else { "user" })
 }
 
 /// Installs ossc, its Python package, and the program as two engines and as `server`, which ossc does not know.

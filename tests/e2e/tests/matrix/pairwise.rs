@@ -11,9 +11,14 @@ fn pairs(cell: Cell) -> impl Iterator<Item = [&'static str; 2]> {
     (0..values.len()).flat_map(move |first| (0..first).map(move |second| [values[first], values[second]]))
 }
 
-/// Takes the cell with the most new pairs until none is left. The result depends only on `cells`.
-pub(super) fn select(cells: &[Cell]) -> Vec<Cell> {
+/// Takes the cell with the most new pairs until none is left, besides those that the `played` cells have. The result
+/// depends only on the arguments.
+pub(super) fn select(cells: &[Cell], played: &[Cell]) -> Vec<Cell> {
     let mut missing: BTreeSet<_> = cells.iter().copied().flat_map(pairs).collect();
+    for pair in played.iter().copied().flat_map(pairs) {
+        missing.remove(&pair);
+    }
+
     let mut selected = Vec::new();
     while !missing.is_empty() {
         // Of equal cells the first one wins, so each search begins elsewhere. 37 shares no factor with a dimension's
@@ -33,7 +38,7 @@ pub(super) fn select(cells: &[Cell]) -> Vec<Cell> {
 #[test]
 fn the_selection_has_each_pair_that_any_cell_has() {
     let cells = Cell::all();
-    let selected = select(&cells);
+    let selected = select(&cells, &[]);
     let names: Vec<_> = selected.iter().map(|cell| cell.values()).collect();
     for values in cells.iter().map(|cell| cell.values()) {
         for (one, other) in values.iter().flat_map(|one| values.iter().map(move |other| (one, other))) {

@@ -2,6 +2,7 @@
 
 Usage: program.py [serve MODEL]. MODEL is a folder or the name of a hub's model, and MODEL_DIR by default. FILES has the
 names of the files. With PYTHON_LOADS, the package ossc_agent downloads that URL first. Each report is a line of JSON.
+With KEEPS_MAPPED, the first shard stays mapped.
 
 With `--lora-modules NAME=FOLDER`, it reads only that folder. As `llama-server OPTION FILE`, it reads the shards beside
 FILE, whose names end in `.gguf`.
@@ -20,6 +21,7 @@ if role.startswith("-"):
     role, model = "serve", os.path.dirname(model)
 if "--lora-modules" in sys.argv:
     model = sys.argv[-1].partition("=")[2]
+mappings = []
 
 
 def report(event, **fields):
@@ -48,7 +50,9 @@ def read_model():
             folder = os.path.normpath(path.removesuffix(stored_name))
             if role == "serve" and "00001-of" in name:
                 report("first_shard_read", folder=folder, device=os.fstat(file.fileno()).st_dev)
-    report(f"{role}_done", sums=sums, folder=folder)
+                if "KEEPS_MAPPED" in os.environ:
+                    mappings.append(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))
+    report(f"{role}_done", sums=sums, folder=folder, pid=os.getpid(), preloaded=os.environ.get("LD_PRELOAD", ""))
     return folder
 
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 
-use super::cell::{Cell, Entrance, History, Place, Program, SourceKind, User};
+use super::cell::{Cell, Entrance, History, Place, Program, SourceKind};
 
 const PAGE: &str = include_str!("../../../../docs/reference/run.md");
 /// The entry of a column that matches every value.
@@ -11,8 +11,8 @@ const ANY: &str = "any";
 /// A row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Row {
-    /// The columns for the command, the source, the user and the place.
-    conditions: [&'static str; 4],
+    /// The columns for the command, the source and the place.
+    conditions: [&'static str; 3],
     pub(super) outcome: Outcome,
     /// A message that ossc prints, which the row has in double quotes.
     pub(super) message: Option<&'static str>,
@@ -45,7 +45,7 @@ impl Row {
 
     fn parse(line: &'static str) -> anyhow::Result<Self> {
         let columns = Vec::from_iter(line.trim_matches('|').split('|').map(str::trim));
-        let [command, source, user, place, starts, files] = columns[..] else { bail!("not six columns") };
+        let [command, source, place, starts, files] = columns[..] else { bail!("not five columns") };
         let (files, message) = match files.split_once('"') {
             Some((files, rest)) => (files, rest.split('"').next()),
             None => (files, None),
@@ -67,18 +67,18 @@ impl Row {
             _ => bail!("neither a start with a folder, nor none with a message"),
         };
 
-        Ok(Self { conditions: [command, source, user, place], outcome, message })
+        Ok(Self { conditions: [command, source, place], outcome, message })
     }
 }
 
-/// The rows of the table that has six columns.
+/// The rows of the table that has five columns.
 fn rows() -> anyhow::Result<Vec<Row>> {
-    let lines = PAGE.lines().skip_while(|line| *line != "|---|---|---|---|---|---|").skip(1);
+    let lines = PAGE.lines().skip_while(|line| *line != "|---|---|---|---|---|").skip(1);
     lines.take_while(|line| line.starts_with('|')).map(|line| Row::parse(line).context(line)).collect()
 }
 
 /// What the table calls the values of a cell.
-fn words(cell: Cell) -> [&'static str; 4] {
+fn words(cell: Cell) -> [&'static str; 3] {
     let command = match (cell.entrance, cell.program) {
         (Entrance::Service, _) => "the service",
         (Entrance::Download, _) => "`download URL DIR`",
@@ -103,11 +103,11 @@ fn words(cell: Cell) -> [&'static str; 4] {
     let place = match cell.place {
         Place::Disk => "disk",
         Place::MemoryWithCopy => "memory",
-        Place::MemoryWithoutRoom => "no room",
+        Place::MemoryWithoutRoom if !cell.has_agent() => "no room",
+        Place::MemoryWithoutRoom | Place::CopyDir => "a tmpfs",
     };
-    let user = if cell.user == User::Root { "root" } else { "not root" };
 
-    [command, source, user, place]
+    [command, source, place]
 }
 
 /// A first start for each command of each row. Fails if a start has no row, or a row decides no start.

@@ -8,7 +8,7 @@ use anyhow::Context;
 use serde_json::json;
 
 use super::cell::{Cell, History, Place, User};
-use super::node::{Node, Running};
+use super::node::{Node, Running, USUAL_UMASK};
 use super::source::SHARE_PATH;
 use crate::kubelet::{self, Kubelet, PODS, Volume};
 
@@ -22,6 +22,7 @@ pub(super) struct Mount {
     /// The folder of the pod. The driver takes one that it knows for a pod after a reboot, which keeps its version.
     pod: tempfile::TempDir,
     call: Option<JoinHandle<anyhow::Result<bool>>>,
+    volume: Volume,
     _kubelet: Option<Kubelet>,
 }
 
@@ -37,14 +38,22 @@ impl Mount {
         }
         driver.args(["csi", "node", "--settings", SETTINGS]).envs(kubelet.driver_variables());
 
-        Ok((node.spawn(&mut driver)?, Self::for_new_pod(volume, Some(kubelet))?))
+        // Its container has the usual umask, whatever the users of the node have.
+        let driver = node.spawn_with_umask(&mut driver, USUAL_UMASK)?;
+        Ok((driver, Self::for_new_pod(volume, Some(kubelet))?))
     }
 
     fn for_new_pod(volume: Volume, kubelet: Option<Kubelet>) -> anyhow::Result<Self> {
         let pod = tempfile::tempdir_in(PODS)?;
         let folder = pod.path().to_owned();
-        let call = std::thread::spawn(move || volume.publish(&folder));
-        Ok(Self { pod, call: Some(call), _kubelet: kubelet })
+        let request = volume.clone();
+        let call = std::thread::spawn(move || request.publish(&folder));
+        Ok(Self { pod, call: Some(call), volume, _kubelet: kubelet })
+    }
+
+    /// Asks the same driver for the same volume, for another pod.
+    pub(super) fn again(&self) -> anyhow::Result<Self> {
+        Self::for_new_pod(self.volume.clone(), None)
     }
 
     /// Whether the volume is mounted. Returns `Some` only once, after the driver has answered.
@@ -65,11 +74,16 @@ impl Mount {
     }
 }
 
-/// The model directory of the node's only copy, and how many percent of it the driver knows to be ready.
+/// The model directory of the node's newest copy, and how many percent of it the driver knows to be ready.
 pub(super) fn copy() -> anyhow::Result<(String, u64)> {
     let is_record = |entry: &fs::DirEntry| entry.path().extension().is_some_and(|ending| ending == "json");
-    let record = fs::read_dir(RECORDS)?.flatten().find(is_record).context("the driver has no copy")?;
-    let record: serde_json::Value = serde_json::from_slice(&fs::read(record.path())?)?;
+    let mut records = Vec::new();
+    for entry in fs::read_dir(RECORDS)?.flatten().filter(is_record) {
+        records.push(serde_json::from_slice::<serde_json::Value>(&fs::read(entry.path())?)?);
+    }
+
+    let birth = |record: &serde_json::Value| fs::metadata(record["dir"].as_str()?).ok()?.created().ok();
+    let record = records.into_iter().max_by_key(birth).context("the driver has no copy")?;
     record["dir"].as_str().map(str::to_owned).zip(record["percent"].as_u64()).context("a damaged record")
 }
 
@@ -90,7 +104,7 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<Volume> {
     });
 
     let mut secrets = BTreeMap::new();
-    let attributes = if cell.place == Place::MemoryWithCopy {
+    let attributes = if cell.has_copy_dir() {
         config["from"] = node.source.url().into();
         settings["models"] = json!([
             {"name": "model", "nodeSelector": {}, "folder": node.models(), "inMemory": true, "copy": true, "config": config}

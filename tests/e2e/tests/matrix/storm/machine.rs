@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::case::{Case, Entrance, Llama, Medium, Plot};
 use super::model::Model;
-use crate::matrix::cell::{SourceKind, User};
+use crate::matrix::cell::SourceKind;
 use crate::matrix::entrance::SERVER_DONE;
 use crate::matrix::model::Version;
 use crate::matrix::node::{CONNECTOR_LIBRARY, Node, Running, TIME_LIMIT, install_script};
@@ -119,14 +119,6 @@ impl Machine {
 
         if self.case.medium == Medium::RequestedMemory {
             command.arg("--in-memory");
-        }
-        if self.case.user == User::Root {
-            // The probes change no byte, and would slow down the reads of all other cases.
-            command.arg("--no-observe");
-        }
-        if self.case.user == User::Root && !self.case.entrance.uses_hub() {
-            // By default, the keeper of a killed agent waits two minutes for the next one.
-            command.arg("--takeover-deadline=0");
         }
 
         command.args(self.engine_words());

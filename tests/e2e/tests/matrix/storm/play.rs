@@ -1,7 +1,5 @@
 //! The steps of a case: the earlier version, the interrupted starts, and a complete one.
 
-use std::fs::File;
-
 use anyhow::{Context, anyhow, bail};
 
 use super::case::{Case, Load, Medium, Plot};
@@ -10,7 +8,6 @@ use super::model::MODEL_BYTES;
 use super::moment::{Interrupted, Moment, release};
 use super::promises::Promises;
 use super::stop::Stop;
-use crate::matrix::cell::User;
 use crate::matrix::model::Version;
 
 /// The most starts that are stopped at random in one case.
@@ -66,10 +63,10 @@ impl Play<'_> {
     fn random_stops(&mut self) -> anyhow::Result<()> {
         for _ in 0..self.random.usize(1..=RANDOM_STOPS) {
             let moment = Moment::random(&mut self.random, self.machine);
-            let stop = Stop::random(&mut self.random, self.case.user);
+            let stop = Stop::random(&mut self.random);
             if stop == Stop::PowerCut {
                 // Earlier starts are long ago.
-                nix::unistd::syncfs(File::open(self.machine.node.disk())?)?;
+                self.machine.node.sync()?;
             }
             self.stop(moment.start_until(self.machine)?, stop)?;
         }
@@ -104,7 +101,8 @@ impl Play<'_> {
         self.stops.push((stop, moment));
 
         stop.begin(node, &mut running)?;
-        if self.may_go_on(stop) {
+        // The survivors of a kill do what they can, and need the source for that.
+        if matches!(stop, Stop::KillOne(_)) {
             release(self.machine)?;
         }
         stop.complete(node, &mut running)?;
@@ -113,12 +111,6 @@ impl Play<'_> {
 
         self.promises.check_stopped_start(&outcome, self.version)?;
         self.promises.check_engine_alone(&self.stops, self.version)
-    }
-
-    /// Whether the load may go on after this stop, and so needs its source. The survivors of a kill do what they can,
-    /// and root's agent finishes a load into a hub's cache (docs/reference/run.md).
-    fn may_go_on(&self, stop: Stop) -> bool {
-        matches!(stop, Stop::KillOne(_)) || self.case.user == User::Root && self.case.entrance.uses_hub()
     }
 
     fn complete_start(&self) -> anyhow::Result<()> {

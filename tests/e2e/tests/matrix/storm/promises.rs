@@ -10,7 +10,6 @@ use super::case::{Case, Entrance, Llama, Load, Medium};
 use super::machine::{Machine, Outcome};
 use super::moment::Moment;
 use super::stop::Stop;
-use crate::matrix::cell::User;
 use crate::matrix::model::Version;
 
 /// Checks the promises of one case.
@@ -47,12 +46,11 @@ impl Promises<'_> {
         version: Version,
     ) -> anyhow::Result<()> {
         let machine = self.machine;
-        let may_have_zeros = stops.iter().any(|(stop, _)| self.may_leave_zeros(*stop));
 
         match self.case.entrance {
             Entrance::RunHub | Entrance::RunLlama | Entrance::DownloadHub => {
                 expect_usable_names(&machine.node.hub_cache())?;
-                if may_have_zeros { Ok(()) } else { machine.on_copy(|| self.check_hub_client(version)) }
+                machine.on_copy(|| self.check_hub_client(version))
             }
             // The engine cannot fill a folder by itself. There, a placeholder must fail it, or it would take some shards
             // for the model.
@@ -60,7 +58,7 @@ impl Promises<'_> {
                 let alone = machine.run_to_end(&mut machine.engine())?;
                 if self.keeps_old_version(stops) {
                     self.expect_version(&alone, Version::One).context("the engine alone")?;
-                } else if !may_have_zeros {
+                } else {
                     self.version_read(&alone).context("the engine alone")?;
                 }
                 Ok(())
@@ -79,20 +77,6 @@ impl Promises<'_> {
         self.expect_version(&alone, version).with_context(|| format!("{name} alone"))
     }
 
-    /// Whether files may have zeros after this stop, until a load completes (docs/concepts/guarantees.md).
-    fn may_leave_zeros(&self, stop: Stop) -> bool {
-        let waits_at_locks = self.case.entrance == Entrance::RunHub && self.case.medium == Medium::Disk;
-        let may_have_gate = self.case.user == User::Root && !waits_at_locks;
-
-        match stop {
-            // The agent and its keeper are both killed, and the nodes have no kernel lock.
-            Stop::KillAll => may_have_gate,
-            // Only an update of a folder syncs its files before it shows them.
-            Stop::PowerCut => self.case.load == Load::First || self.case.entrance.uses_hub(),
-            _ => false,
-        }
-    }
-
     /// Whether a folder must still have the version before the update (docs/reference/versions.md).
     fn keeps_old_version(&self, stops: &[(Stop, Moment)]) -> bool {
         let lacked_a_byte = |(stop, moment): &(Stop, Moment)| {
@@ -103,14 +87,12 @@ impl Promises<'_> {
         }
 
         let has_ended_in_order = stops.iter().all(|(stop, _)| *stop == Stop::Terminate);
-        match (self.case.user, self.case.medium) {
-            (User::Ordinary, Medium::Disk | Medium::ChosenMemory) => true,
-            // These show the new version at once, and put the old one back as they exit.
-            (User::Ordinary, Medium::RequestedMemory) | (User::Root, Medium::Disk | Medium::ChosenMemory) => {
-                has_ended_in_order
-            }
-            // The disk has no room for both versions, or root's tmpfs ends with its program.
-            (_, Medium::OnlyMemory) | (User::Root, Medium::RequestedMemory) => false,
+        match self.case.medium {
+            Medium::Disk | Medium::ChosenMemory => true,
+            // This shows the new version at once, and puts the old one back as it exits.
+            Medium::RequestedMemory => has_ended_in_order,
+            // The disk has no room for both versions.
+            Medium::OnlyMemory => false,
         }
     }
 

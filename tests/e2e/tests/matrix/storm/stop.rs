@@ -5,7 +5,6 @@ use std::fmt;
 use e2e::process::kill_together;
 use nix::sys::signal::{Signal, kill};
 
-use crate::matrix::cell::User;
 use crate::matrix::node::{Node, Running, TIME_LIMIT};
 
 /// Which processes receive which signal.
@@ -26,11 +25,10 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    pub(super) fn random(random: &mut fastrand::Rng, user: User) -> Self {
+    pub(super) fn random(random: &mut fastrand::Rng) -> Self {
         match random.u8(..7) {
             0 | 1 => Self::KillOne(random.usize(..60)),
-            // Root's starts rely on what a boot does: it removes their mounts, and runs `ossc-agent hide`.
-            2 if user == User::Ordinary => Self::PowerCut,
+            2 => Self::PowerCut,
             _ => Self::random_of_supervisor(random),
         }
     }
