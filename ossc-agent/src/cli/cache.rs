@@ -16,8 +16,9 @@ use super::exit::{self, Exit};
 use super::message::{print_all, print_result};
 use crate::agent::is_whole_in_memory;
 use crate::run::url_cache::entries::{self, Entry};
-use ossc_base::ByteSize;
+use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Environment, UrlCache};
+use ossc_modeldir::has_user_files;
 
 /// Subcommands of `ossc-agent cache`.
 #[derive(Debug, Subcommand)]
@@ -113,9 +114,18 @@ fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     let verb = if is_dry_run { "would remove" } else { "removed" };
     for entry in entries {
         let model = format!("{} ({}) in {}", entry.url, ByteSize(entry.bytes), entry.model_dir.display());
+        let exception = if has_user_files(&entry.model_dir) {
+            ", except for the files that you have added or changed"
+        } else {
+            ""
+        };
+
         match entry.remove(is_dry_run) {
-            Ok(()) => print_result(format!("{verb} {model}")),
-            Err(error) => exit = exit::with_message(format!("cannot remove {model}: {error}"), Exit::LOCAL),
+            Ok(()) => print_result(format!("{verb} {model}{exception}")),
+            Err(error) => {
+                exit =
+                    exit::with_message(format!("cannot remove {model}: {}", error_chain(&error)), Exit::LOCAL)
+            }
         }
     }
     exit

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::Error;
 use super::agent_spec::{AgentSpec, Content};
 use super::settings::{RUN_DIR, Settings};
-use ossc_modeldir::{STATE_DIR, model_link};
+use ossc_modeldir::{STATE_DIR, model_link, remove_loaded};
 use ossc_sys::file::{ignore_missing, replace};
 
 /// Name of the hidden directory that contains the copies. Only root may enter it.
@@ -279,6 +279,9 @@ impl ModelCopy {
 
 /// Deletes a model directory together with its tmpfs, its link, and its kernel lock (the eBPF programs that guard
 /// incomplete files).
+///
+/// Only the driver writes in [`COPIES`]. A directory at a model's fixed path may have files of an administrator, which
+/// stay.
 pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
     let failed = Error::io("remove", directory.clone());
     let remove = move || {
@@ -287,7 +290,15 @@ pub(super) async fn remove_model_dir(directory: PathBuf) -> Result<(), Error> {
         }
         model_link::remove_named(&directory);
         ossc_sys::bind_mount::unmount(&directory)?;
-        ignore_missing(fs::remove_dir_all(&directory))
+        if subfolder_of(&directory).is_some() {
+            return ignore_missing(fs::remove_dir_all(&directory));
+        }
+
+        remove_loaded(&directory).map_err(io::Error::other)?;
+        match fs::remove_dir(&directory) {
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            removed => ignore_missing(removed),
+        }
     };
 
     tokio::task::spawn_blocking(remove).await.map_err(io::Error::from).flatten().map_err(failed)

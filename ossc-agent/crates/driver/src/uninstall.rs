@@ -134,7 +134,8 @@ pub async fn clean_up(settings: &Settings) -> Result<(), Error> {
     for copy in copies {
         copy.remove().await?;
     }
-    for directory in model_dirs {
+    // The links to the copies are gone by now, so any other link is an administrator's.
+    for directory in model_dirs.filter(|directory| !directory.is_symlink()) {
         remove_model_dir(directory).await?;
     }
     for folder in [settings.state_dir(), settings.run_dir()] {

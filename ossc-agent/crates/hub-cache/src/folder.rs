@@ -287,6 +287,11 @@ impl Folder {
         let (test_file, path) = model.new_file()?;
         fs::remove_file(path)?;
 
+        // The group's bits of a file with an ACL are its mask, so the ACL has to go first.
+        if let (Some(user), _) = self.owner_of_new()? {
+            file::modes::dismiss_reader(entry, user.as_raw())?;
+        }
+
         let new_mode = test_file.metadata()?.mode() & PERMISSIONS;
         change_mode(entry, new_mode & !bits_of_non_readers(&entry.metadata()?))?;
         self.give(entry, 0)

@@ -18,8 +18,8 @@ use ossc_base::total_size;
 use ossc_config::{Config, CopyRule};
 use ossc_load::Plan;
 use ossc_load::disk_copy::{NoCopy, RESERVE_PERCENT};
-use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock, VersionLock, recorded_objects};
-use ossc_sys::file::{FreeSpace, ignore_missing};
+use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock, VersionLock, remove_loaded};
+use ossc_sys::file::FreeSpace;
 use ossc_sys::file_tree::FileTree;
 
 /// The extension of a marker file, which lies beside the sidecar's lock file.
@@ -139,11 +139,7 @@ impl<'a> NewModel<'a> {
             return Err(io::Error::other("it is in use"));
         }
 
-        // Another container may have put files of its own into a model directory, so remove only the loaded ones.
-        for object in recorded_objects(model_dir).unwrap_or_default() {
-            ignore_missing(fs::remove_file(model_dir.join(&object.name)))?;
-        }
-        ignore_missing(fs::remove_dir_all(model_dir.join(STATE_DIR)))
+        remove_loaded(model_dir).map_err(io::Error::other)
     }
 }
 

@@ -14,6 +14,9 @@
 //! number that no program uses. Paths are thus reused, which matters because vLLM recompiles its model for each new
 //! path.
 //!
+//! Removing a version deletes only the files that ossc wrote. A directory in which the user has added or changed a file
+//! keeps its path and those files, and is no version any more.
+//!
 //! Programs may need different subsets of the URL's files, such as different formats of the weights. Each subset is a
 //! *choice*, and has its own prefix `NAME_`. The directories of different choices are not versions of each other.
 //!
@@ -21,9 +24,9 @@
 //! *legacy* directory, which release 0.4 created, counts as the oldest version of every choice.
 
 use std::cmp::Reverse;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -34,12 +37,13 @@ use crate::run::program::FIRST_DESCRIPTOR;
 use ossc_base::Object;
 use ossc_config::UrlCache;
 use ossc_load::other_users::is_unfinished;
-use ossc_modeldir::{UsageLock, listed_version, recorded_objects};
-use ossc_sys::file::{create_public_dirs, ignore_missing};
+use ossc_modeldir::{STATE_DIR, UsageLock, has_user_files, listed_version, recorded_objects, remove_loaded};
+use ossc_sys::file::ignore_missing;
+use ossc_sys::file::modes::create_dirs;
 use ossc_sys::file_tree::FileTree;
 use ossc_sys::procfs;
 
-/// The mode of each folder.
+/// The mode of each new folder.
 const PRIVATE_MODE: u32 = 0o700;
 /// The unit of `st_blocks` (stat(2)).
 pub(in crate::run) const BLOCK_BYTES: u64 = 512;
@@ -76,12 +80,9 @@ impl<'a> LockedFolder<'a> {
             ossc_load::create_for(caller, root).ok();
         }
 
-        // Every user may enter the parent folders. Only the URL's own folder is private.
-        create_public_dirs(root, |_| ())?;
+        // Several users may share the parent folders. Only the URL's own folder is private.
+        create_dirs(root, |_| ())?;
         DirBuilder::new().recursive(true).mode(PRIVATE_MODE).create(folder)?;
-        // Kubernetes makes the folders of a volume accessible to its `fsGroup`, so restore the private mode. The call
-        // fails if this user is not the owner, and the mode then stays.
-        fs::set_permissions(folder, Permissions::from_mode(PRIVATE_MODE)).ok();
 
         let mut lock = open_for_lock(&folder.join(URL_FILE))?;
         lock.lock()?;
@@ -93,14 +94,14 @@ impl<'a> LockedFolder<'a> {
 
     /// Creates an empty directory, with the lowest number that no program uses. The directory has no version yet.
     ///
-    /// If an unused directory has that number, the unused directory is renamed to a higher number.
+    /// If an unused directory has that number, it is renamed to a higher number, unless it has files of the user.
     pub(super) fn create(&self) -> io::Result<VersionDir> {
         let dir = self.lowest_numbered(|dir| {
             if !dir.path.exists() {
                 return true;
             }
             // The number becomes free if its unused directory can be moved away.
-            !dir.is_in_use() && self.move_away(dir)
+            !dir.is_in_use() && !has_user_files(&dir.path) && self.move_away(dir)
         });
 
         ignore_missing(fs::remove_file(dir.version_file()))?;
@@ -159,11 +160,21 @@ impl<'a> LockedFolder<'a> {
     }
 }
 
+/// Whether a path is the directory of a version, and not just what the user had put into a removed one.
+pub(super) fn is_version(path: &Path) -> bool {
+    let has_entries = || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
+    path.is_dir() && (path.join(STATE_DIR).exists() || !has_entries())
+}
+
+fn legacy(cache: &UrlCache) -> impl Iterator<Item = VersionDir> {
+    cache.legacy_dirs.iter().filter(|path| is_version(path)).cloned().map(VersionDir::legacy)
+}
+
 /// The directories in one folder of a URL, the newest version first. Like the other functions that list directories,
 /// this one needs no lock.
 pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
-    let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir());
+    let paths = entries.flatten().map(|entry| entry.path()).filter(|path| is_version(path));
 
     let mut dirs: Vec<_> = paths.map(|path| VersionDir { path, is_legacy: false }).collect();
     dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
@@ -172,10 +183,11 @@ pub(super) fn in_folder(folder: &Path) -> Vec<VersionDir> {
 
 /// The directories that `run` may change and remove on behalf of this user, for all choices of files.
 pub(super) fn own(cache: &UrlCache) -> Vec<VersionDir> {
-    let is_own = |path: &&PathBuf| path.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw());
+    let is_own =
+        |dir: &VersionDir| dir.path.metadata().is_ok_and(|metadata| metadata.uid() == geteuid().as_raw());
 
     let mut dirs = in_folder(&cache.folder);
-    dirs.extend(cache.legacy_dirs.iter().filter(is_own).cloned().map(VersionDir::legacy));
+    dirs.extend(legacy(cache).filter(is_own));
     dirs
 }
 
@@ -190,7 +202,7 @@ pub(super) fn everywhere(cache: &UrlCache) -> Vec<VersionDir> {
     let mut dirs: Vec<_> = folders.flat_map(|folder| in_folder(folder)).collect();
 
     // Unlike `own`, do not check the owner: a directory in a container image may belong to another user.
-    dirs.extend(cache.legacy_dirs.iter().filter(|path| path.is_dir()).cloned().map(VersionDir::legacy));
+    dirs.extend(legacy(cache));
     dirs.sort_by_cached_key(|dir| Reverse(dir.last_listed()));
     dirs
 }
@@ -305,11 +317,16 @@ impl VersionDir {
             || (self.is_legacy && is_named_by_process(&self.path))
     }
 
-    /// Removes the directory. The caller holds the lock of the URL.
+    /// Removes the version, and the directory unless it has files of the user. The caller holds the lock of the URL.
     pub(super) fn remove(&self) -> io::Result<()> {
         // The version file goes first, so that an interrupted removal leaves no version.
         ignore_missing(fs::remove_file(self.version_file()))?;
-        fs::remove_dir_all(&self.path)
+        remove_loaded(&self.path).map_err(io::Error::other)?;
+
+        match fs::remove_dir(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+            removed => removed,
+        }
     }
 
     fn remove_if_unused(&self) {

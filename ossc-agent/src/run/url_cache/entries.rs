@@ -97,6 +97,7 @@ impl UrlFolder {
         // example, `s3://models/m` became `s3--models--m--HASH`.
         if let Some((escaped, hash)) = name.rsplit_once("--")
             && is_hash(hash)
+            && dirs::is_version(folder)
         {
             let url = escaped.replacen("--", "://", 1).replace("--", "/");
             let dirs = vec![VersionDir::legacy(folder.to_owned())];
@@ -166,7 +167,8 @@ impl Entry {
             || fs::canonicalize(name).is_ok_and(|path| path == self.model_dir)
     }
 
-    /// Removes the directory, or fails if a program or a load uses it. A dry run removes nothing, but fails alike.
+    /// Removes the files that ossc wrote, or fails if a program or a load uses them. A dry run removes nothing, but
+    /// fails alike.
     pub(crate) fn remove(&self, is_dry_run: bool) -> io::Result<()> {
         let dir = VersionDir { path: self.model_dir.clone(), is_legacy: self.is_legacy };
         // Keep other processes from choosing this directory between the check and the removal.

@@ -19,6 +19,7 @@ FOLDER = Path("/var/lib/models")
 # A copy of the driver, and the directory of a model that the first chart has filled.
 COPY, OLD = FOLDER / ".copies/a", FOLDER / "old"
 WEIGHTS = [COPY / "files/weights", OLD / "weights"]
+NOTES = OLD / "notes"
 
 
 class Api(BaseHTTPRequestHandler):
@@ -45,8 +46,10 @@ def write(path, text):
 def prepare_node():
     for folder in ("/run", "/var/lib"):
         subprocess.run(["mount", "-t", "tmpfs", "node", folder], check=True)
-    for file in WEIGHTS:
+    for file in (WEIGHTS[0], Path("/run/source/weights")):
         write(file, "weights")
+    subprocess.run([sys.argv[1], "download", "/run/source", OLD], env={}, check=True)
+    write(NOTES, "of an administrator")
     content = {"origin": "", "selection": "", "version": "", "bytes": 7}
     record = {"url": "s3://b/m/", "content": content, "folder": str(FOLDER), "dir": str(COPY), "percent": 100}
     write("/var/lib/ossc/csi/ossc/a.json", json.dumps(record | {"inMemory": False, "models": [], "isOfChart": False}))
@@ -101,7 +104,7 @@ def main():
             expect_refusal(port, f"a container mounts {directory}")
     line = clean_up(port)
     assert "the models are deleted" in line, line
-    assert list(FOLDER.iterdir()) == []
+    assert sorted(FOLDER.rglob("*")) == [OLD, NOTES]
 
 
 main()

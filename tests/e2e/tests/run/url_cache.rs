@@ -152,6 +152,56 @@ fn a_model_with_a_truncated_shard_is_listed_as_modified_and_not_pruned() -> anyh
 }
 
 #[test]
+fn the_files_of_the_user_stay_at_their_paths_when_their_version_goes() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let download = || fill(&mut agent(&machine, &["download", &url])?);
+    let own_files = ["config.json", "lora/adapter_model.safetensors", "notes.txt"];
+    put(&machine, "config.json", "{}");
+    put(&machine, "notes.txt", "four");
+
+    for remover in ["update", "run", "rm"] {
+        let folder = download()?;
+        // An edit may replace a file, or write into it and keep its size.
+        let script = r#"cd "$0"; mkdir lora; rm config.json; chmod u+w notes.txt; for name; do printf mine >$name; done"#;
+        run(user::command("sh").args(["-ec", script]).arg(&folder).args(own_files).current_dir("/"))?;
+
+        put(&machine, "model-00001-of-00002.bin", remover);
+        let newer = match remover {
+            "update" => download()?,
+            "run" => load(&machine, machine.run(), &[&url])?,
+            _ => {
+                let said = expect(&mut agent(&machine, &["cache", "rm", &url])?, exit::OK)?;
+                ensure!(said.contains("except for the files that you"), "{said}");
+                download()?
+            }
+        };
+        ensure!(fs::read(newer.join("notes.txt"))? == b"four", "{remover}: the edit is in the new version");
+        expect(&mut agent(&machine, &["cache", "rm", &url])?, exit::OK)?;
+
+        ensure!(entries(&machine)?.is_empty() && !newer.exists(), "{remover}: a version stays");
+        ensure!(fs::read_dir(&folder)?.count() == own_files.len(), "{remover}: files of ossc stay");
+        for name in own_files {
+            ensure!(fs::read(folder.join(name))? == b"mine", "{remover}: {name} is lost");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_mode_that_the_user_gives_the_folder_of_a_url_stays() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let version = fill(&mut agent(&machine, &["download", &url])?)?;
+    let folder = version.parent().context("no parent")?;
+    let mode = || anyhow::Ok(folder.metadata()?.mode() & 0o777);
+    ensure!(mode()? == 0o700, "a new folder is open");
+
+    run(Command::new("chmod").arg("750").arg(folder))?;
+    fill(&mut agent(&machine, &["download", &url])?)?;
+    ensure!(mode()? == 0o750, "the mode has changed");
+    Ok(())
+}
+
+#[test]
 fn prune_keeps_the_newest_complete_version_and_the_folders_of_others() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     let (old_place, new_place) = (machine.home().join(".cache/ossc/models"), machine.home().join("new"));
