@@ -334,6 +334,7 @@ impl HubFiles {
             return self.remove_from_snapshot(self.stale.iter().collect());
         }
 
+        stale_files::keep_edited(&self.cache, missing)?;
         stale_files::begin_update(&self.cache, self.replaces_version(missing, excluded))?;
         loaded.add(missing.iter().chain(&self.downloaded))
     }

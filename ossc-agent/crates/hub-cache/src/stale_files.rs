@@ -9,19 +9,19 @@
 //! last version of its file, so the ready files cannot identify every stale file. Therefore this module keeps its own
 //! *list* of all files that ossc may have put into the snapshot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::folder::Folder;
+use super::folder::{Existing, Folder};
 use super::paths::{self, failed};
 use crate::error::Result;
 use ossc_base::Object;
-use ossc_modeldir::{Condition, FileRecord, STATE_DIR};
+use ossc_modeldir::{Condition, FileRecord, STATE_DIR, edited_name};
 use ossc_spec::{Hub, HubCache};
 
 /// The name of the list of loaded files, in the folder of the model.
@@ -203,11 +203,47 @@ pub(crate) fn end_update(folder: &Folder) -> io::Result<()> {
 ///
 /// For Hugging Face, these are all files, because programs switch to another snapshot. For ModelScope, they are only
 /// the unedited files that ossc has loaded.
-pub fn replaceable_files(cache: &HubCache, snapshot: &std::path::Path) -> BTreeSet<String> {
+pub fn replaceable_files(cache: &HubCache, snapshot: &Path) -> BTreeSet<String> {
     match cache.hub {
         Hub::HuggingFace => ossc_modeldir::all_files(snapshot).collect(),
         Hub::ModelScope => LoadedFiles::read(cache).present(),
     }
+}
+
+/// Gives a second name to each edited file of the snapshot that one of the `missing` objects is about to replace.
+pub(crate) fn keep_edited(cache: &HubCache, missing: &[Object]) -> Result<()> {
+    let missing: HashSet<_> = missing.iter().map(|object| &object.name).collect();
+    let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
+    let replaced =
+        records.iter().filter(|record| record.is_complete() && missing.contains(&record.object().name));
+
+    for record in replaced {
+        let name = paths::snapshot(cache, &cache.revision).join(&record.object().name);
+        paths::change(cache, |folder| keep_if_edited(folder, &name, record))?;
+    }
+    Ok(())
+}
+
+fn keep_if_edited(folder: &Folder, name: &Path, record: &FileRecord) -> io::Result<()> {
+    let Ok(file) = folder.entry(name) else { return Ok(()) };
+    // An editor may replace the file. In a copy of the cache, an unchanged file has another inode, too.
+    let is_changed = matches!(record.condition_of(&file), Condition::Edited | Condition::Unknown);
+    if !file.metadata()?.is_file() || !is_changed || is_unedited(&file, record.object()) {
+        return Ok(());
+    }
+
+    let leaf = name.file_name().unwrap_or_default().to_string_lossy();
+    let mut backups = (1..).map(|number| name.with_file_name(edited_name(&leaf, number)));
+    let backup = backups.find(|backup| folder.entry(backup).is_err()).unwrap_or_default();
+    folder.hard_link(&backup, &file, Existing::Keep)?;
+
+    tracing::warn!(
+        event = "edited_file_renamed",
+        file = record.object().name,
+        kept_as = %backup.display(),
+        "file was changed since it was loaded; renaming it, and loading the object in its place"
+    );
+    Ok(())
 }
 
 /// Whether a file has the size of its object, and the object's modification time in whole seconds.

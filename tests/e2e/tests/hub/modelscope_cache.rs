@@ -46,6 +46,27 @@ fn a_snapshot_has_the_files_of_the_latest_commit() -> anyhow::Result<()> {
 }
 
 #[test]
+fn an_edited_file_stays_beside_its_new_version() -> anyhow::Result<()> {
+    let site = site_with(Dialect::ModelScope, model())?;
+    let snapshot = home(&site).join(".cache/modelscope/models/org--name/snapshots/master");
+    load(&site, &agent(&site))?;
+    // Editors write into the file, or replace it.
+    shell(
+        r#"cd "$0"; printf one >config.json; rm tokenizer/merges.txt; printf two >tokenizer/merges.txt"#,
+        &snapshot,
+    )?;
+
+    for name in ["config.json", "tokenizer/merges.txt", "model.safetensors"] {
+        site.origin().server().put(name, Object::synthetic(1, 800));
+    }
+    load(&site, &agent(&site))?;
+    let kept = shell(r#"cd "$0"; cat *.edited-* */*.edited-*"#, &snapshot)?;
+    ensure!(kept == "onetwo", "{kept}");
+    ensure!(fs::metadata(snapshot.join("config.json"))?.len() == 800, "the earlier version");
+    Ok(())
+}
+
+#[test]
 fn a_client_before_1_38_finds_the_model_in_its_own_layout() -> anyhow::Result<()> {
     let site = site_with(Dialect::ModelScope, model())?;
     let installed = site.scratch_dir().join("lib/python3.12/site-packages/modelscope-1.37.1.dist-info");
