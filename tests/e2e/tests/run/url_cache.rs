@@ -364,8 +364,8 @@ fn a_copy_with_all_files_fetches_only_the_further_ones_and_serves_an_engine() ->
     for name in ["exported/config.json", "exported/onnx/model.onnx"] {
         server.put(name, Object::bytes(name));
     }
-    let log = expect(&mut agent(&machine, &["download", "--cache", "s3://test-bucket/exported"])?, exit::OK)?;
-    ensure!(log.contains("folders that engines do not read"), "{log}");
+    let exported = fill(&mut agent(&machine, &["download", "s3://test-bucket/exported"])?)?;
+    ensure!(exported.join("onnx/model.onnx").exists(), "the model has no weights");
     Ok(())
 }
 
