@@ -79,7 +79,10 @@ pub(super) fn check(
         // Lend the warnings to the kind, which may add its own. They are moved back below.
         warnings: std::mem::take(warnings),
     };
-    if let Some(profile) = kind_settings.profile.filter(|_| is_profile_flag && *kind != S3) {
+    if let Some(profile) = kind_settings.profile.filter(|name| *name != "default")
+        && is_profile_flag
+        && *kind != S3
+    {
         let wanted =
             format!("only S3 and Google Cloud Storage have profiles; hint: omit it for {}", config.url());
         return Err(Error::invalid_value("--profile", escape_control(profile), &wanted));
