@@ -110,6 +110,17 @@ fn each_client_of_a_hub_works_alone_after_a_model_in_memory_was_killed_slow() ->
 }
 
 #[test]
+fn the_earlier_commit_serves_in_an_outage_after_an_update_in_memory_was_killed_slow() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+    site.run(&site.start().env_remove("OSSC_IN_MEMORY").arg("--on-disk"))?;
+    site.publish("v2")?;
+    site.kill_during_load(site.start())?;
+
+    site.machine.site.origin().server().set_refusing(true)?;
+    site.expect(&site.run(&site.start())?, "v1", "disk")
+}
+
+#[test]
 fn llama_cpp_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
     llama::install()?;
     let machine = llama::ROWS[0].create()?;
