@@ -78,7 +78,7 @@ pub(super) async fn prepare(
 
     // List the source and create the files. A service repeats both steps after each error that may be temporary.
     // `order` says in which order programs have read the model on other nodes. Those nodes stored it in the source.
-    let (mut load, order, probes) = loop {
+    let (load, order, probes) = loop {
         let plan = ossc_load::plan_from(answer.take(), config, Purpose::Agent(agent), observers.clone());
         let plan = trace.step("list", plan);
         let started = match unless_stopped(&mut early_signals, plan).await? {
