@@ -39,6 +39,15 @@ pub const LOCK_HELD_READS: u32 = LOCK_REQUESTS | 10;
 pub const LOCK_HOLDS_READS: u32 = LOCK_REQUESTS | 11;
 /// Succeeds only if a mapping was refused since the file was added with [`LOCK_ADD_READ_ONLY`].
 pub const LOCK_WAS_MAPPED: u32 = LOCK_REQUESTS | 12;
+/// Like `LOCK_ADD`, but refuse a search for the file's holes even while the group exists, which cannot hold a search.
+pub const LOCK_ADD_SPARSE: u32 = LOCK_REQUESTS | 13;
+
+/// The number of slots in the array of answers.
+///
+/// A lock at tracepoints cannot change the result of ioctl(2), so it answers there. The caller passes a random *tag* in
+/// the upper half of the request's register, which the kernel ignores. The answer is in the slot `tag % LOCK_ANSWER_SLOTS`,
+/// with the tag in its upper half and the errno in its lower half.
+pub const LOCK_ANSWER_SLOTS: u32 = 256;
 
 /// Errno of a successful request (EREMCHG).
 ///
@@ -76,6 +85,9 @@ pub const REFUSE_CLOSED: u64 = 2;
 pub const REFUSE_UNHELD: u64 = 4;
 /// Set in `Claim::when` once a mapping of a file was refused under `REFUSE_UNHELD`.
 pub const WAS_MAPPED: u64 = 8;
+/// Files that were added with [`LOCK_ADD_SPARSE`] must not be searched for holes. This always applies, so it is not among
+/// the flags of [`LOCK_REFUSES`].
+pub const REFUSE_HOLES: u64 = 16;
 
 /// The lock of one model directory.
 #[repr(C)]

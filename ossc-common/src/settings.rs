@@ -29,6 +29,22 @@ pub struct Settings {
     pub gate_function_bytes: u32,
     /// Offsets of the kernel's struct members that the programs read.
     pub offsets: Offsets,
+    /// Numbers of the system calls that the kernel lock tells apart.
+    pub calls: SystemCalls,
+}
+
+/// Numbers of system calls. They differ between architectures, which share one compiled object.
+#[repr(C)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SystemCalls {
+    /// The calls that open a file, and return its descriptor.
+    pub opens: [u32; 4],
+    /// ioctl(2).
+    pub ioctl: u32,
+    /// lseek(2).
+    pub lseek: u32,
+    /// `copy_file_range(2)`.
+    pub copy_file_range: u32,
 }
 
 /// Byte offsets of struct members in the running kernel, read from its type information (BTF).
@@ -60,18 +76,20 @@ pub struct Offsets {
     pub task_leader: u32,
     /// `task_struct.start_time`.
     pub task_started: u32,
-    /// `task_struct.blocked`: the thread's signal mask.
-    pub task_blocked: u32,
-    /// `task_struct.sighand`: its signal handlers.
-    pub task_handlers: u32,
-    /// `sighand_struct.action[SIGBUS - 1]`: the handler for SIGBUS.
-    pub sigbus_handler: u32,
+    /// `pt_regs.orig_ax`: the number of a system call.
+    pub call_number: u32,
     /// `pt_regs.di`: the first argument of a system call.
     pub first_argument: u32,
+    /// `pt_regs.si`: the second argument of a system call.
+    pub second_argument: u32,
     /// `pt_regs.dx`: the third argument of a system call.
     pub third_argument: u32,
     /// `file.private_data`. For a fanotify descriptor, it points to the listener's `fsnotify_group`.
     pub file_private: u32,
+    /// `file_lock.c.flc_file`: the file of an flock(2).
+    pub flock_file: u32,
+    /// `file_lock.c.flc_type`.
+    pub flock_type: u32,
     /// `inode.i_generation`.
     pub inode_generation: u32,
     /// `file.f_mode`.
@@ -141,8 +159,8 @@ pub struct Offsets {
     pub folio_mapped: u32,
 }
 
-const _: () = assert!(size_of::<Offsets>() == 47 * 4);
-const _: () = assert!(size_of::<Settings>() == 10 * 4 + size_of::<Offsets>());
+const _: () = assert!(size_of::<Offsets>() == 48 * 4);
+const _: () = assert!(size_of::<Settings>() == 17 * 4 + size_of::<Offsets>());
 
 #[cfg(feature = "user")]
 #[expect(unsafe_code, reason = "aya requires this marker trait for globals, and for keys and values of maps")]

@@ -2,7 +2,8 @@
 //!
 //! A file that is being downloaded is sparse: its holes are the bytes that have not arrived yet. A read of these bytes
 //! is blocked by fanotify until they arrive. But a program that copies or archives files may skip the holes without
-//! reading them, and would then produce a copy with zeros.
+//! reading them, and would then produce a copy with zeros. The module `lock` stops such a program, and these reports
+//! let the agent say why.
 //!
 //! All processes are observed, because such a program is rarely among the processes that ossc traces. A search is
 //! reported only if user space has registered the file (it is *watched*), and the file has a fanotify permission mark
@@ -14,17 +15,27 @@ use ossc_common::KIND_HOLES;
 use crate::filter::{Thread, watched};
 use crate::kernel::{file_of_descriptor, inode_of_file, is_gated};
 use crate::maps::send;
-use crate::syscall::int_argument;
+use crate::syscall::{argument, int_argument};
 
 /// `SEEK_DATA` and `SEEK_HOLE` (include/uapi/linux/fs.h).
-pub(crate) const SEEKS: [u64; 2] = [3, 4];
+const SEEK_DATA: u64 = 3;
+const SEEK_HOLE: u64 = 4;
 /// `FS_IOC_FIEMAP` (include/uapi/linux/fs.h).
 pub(crate) const FIEMAP: u64 = 0xc020_660b;
+
+/// Whether an lseek(2) lets a program skip holes.
+///
+/// `SEEK_HOLE` from the beginning only tells whether a file has a hole at all, and not where that hole ends. This is how
+/// ossc's own commands recognize an incomplete file.
+#[inline(always)]
+pub(crate) fn locates_holes(whence: u64, offset: u64) -> bool {
+    whence == SEEK_DATA || (whence == SEEK_HOLE && offset != 0)
+}
 
 #[tracepoint]
 pub(crate) fn lseek_enter(ctx: TracePointContext) -> Option<()> {
     let whence = int_argument::<2>(&ctx);
-    if SEEKS.contains(&whence) { record(&ctx) } else { None }
+    if locates_holes(whence, argument::<1>(&ctx)) { record(&ctx) } else { None }
 }
 
 #[tracepoint]

@@ -4,7 +4,7 @@
 //! arrived. When the last descriptor of the group closes, the kernel releases all readers, and they would read zeros.
 //! These eBPF programs detect that moment. From then on, open(2), read(2) and mmap(2) of the files fail with EIO. A
 //! reader that was waiting inside a read has already passed the checks, so a signal kills it before it sees a byte
-//! (module `waiting`).
+//! (module `waiting`). Where the kernel forbids programs at its functions, signals do all the work (module `tracepoints`).
 //!
 //! `ossc-agent` attaches the programs (crates/bpf, `lock`) and pins them in /sys/fs/bpf, where they outlive the agent.
 //! Each model directory has a *lock*, which has a *claim* on each of its incomplete files. Many locks share the
@@ -13,11 +13,13 @@
 //!
 //! A lock refuses a file for one of these reasons, among others:
 //! - `REFUSE_ALL`: the group is gone.
+//! - `REFUSE_HOLES`: the group exists, but cannot hold a search for the file's holes.
 //! - `REFUSE_UNHELD`: the group exists, but cannot hold this access. A group that uses `FAN_ACCESS_PERM` holds single
 //!   reads. It cannot hold mappings, or reads through descriptors that send no events.
 
 mod requests;
 mod tables;
+mod tracepoints;
 mod waiting;
 
 use aya_ebpf::{
@@ -108,8 +110,14 @@ fn lock_map(ctx: LsmContext) -> i32 {
 /// before the kernel releases the group's readers.
 #[fentry]
 fn lock_release(ctx: FEntryContext) {
+    forget_group(ctx.arg(1));
+}
+
+/// Notes that a `struct file` is closed for good, if it is the fanotify group of a lock.
+#[inline(always)]
+fn forget_group(file: Address) {
     // The private data of a fanotify descriptor is its group. Groups of other programs are not in the map.
-    let Some(address) = private_data_of_file(ctx.arg(1)) else { return };
+    let Some(address) = private_data_of_file(file) else { return };
     let Some(group) = LOCK_GROUPS.get_ptr_mut(address) else { return };
 
     set_slot(LOCK_REFUSES, refused_now() | REFUSE_ALL);

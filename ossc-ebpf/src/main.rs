@@ -6,7 +6,8 @@
 //! as lost.
 //!
 //! Only the programs in `lock` interfere with readers. ossc normally makes a reader wait until its bytes are
-//! downloaded. If ossc's processes die, the reader would get zeros instead, so these programs make its calls fail.
+//! downloaded. If ossc's processes die, the reader would get zeros instead, so these programs make its calls fail,
+//! or kill it.
 //!
 //! `cargo xtask ebpf` compiles the programs. They must pass the verifier of Linux 5.10.
 #![no_std]

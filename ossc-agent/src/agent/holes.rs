@@ -1,10 +1,8 @@
-//! Warns about programs that may copy zeros from an incomplete model file.
+//! Says why a program that has searched an incomplete file for holes was stopped.
 //!
-//! The agent blocks a read until the bytes have been downloaded. But with fanotify's pre-content events, it cannot
-//! block a search for the holes of a sparse file (lseek(2) with `SEEK_HOLE` or `SEEK_DATA`). A program such as `cp`
-//! then takes the missing bytes for holes, and its copy contains zeros there.
-//!
-//! The agent's eBPF programs report these searches, and this module logs them.
+//! The gate cannot hold such a search (lseek(2) with `SEEK_HOLE` or `SEEK_DATA`, and FIEMAP), and the program would take
+//! missing bytes for zeros. So the kernel lock kills the program, or fails its call. The probes report the searches, and
+//! this module logs them.
 
 use std::collections::HashSet;
 
@@ -21,9 +19,9 @@ pub(super) struct HoleSearchLog {
 }
 
 impl HoleSearchLog {
-    /// Logs a search, unless the file is complete or the same search was already logged.
+    /// Logs a search, unless the file has all its bytes or the same search was already logged.
     pub(super) fn log_once(&mut self, model: &ModelFiles, search: HoleSearch) {
-        let Some(file) = model.file(search.file).filter(|file| !file.is_complete()) else { return };
+        let Some(file) = model.file(search.file).filter(|file| !file.ready().is_full()) else { return };
 
         // Bound the memory. At worst, a search is then logged a second time.
         if self.logged.len() >= MAX_REMEMBERED {
@@ -40,8 +38,8 @@ impl HoleSearchLog {
             program = name.as_deref().unwrap_or("(exited)"),
             pid = search.pid,
             file = %file.path().display(),
-            "a program searched an incomplete file for holes, so its copy may contain zeros; hint: copy the file \
-             again when it is complete"
+            "a program searched an incomplete file for holes, which the kernel lock stops, because a copy would \
+             contain zeros; hint: start the program again when the file is complete"
         );
     }
 }

@@ -9,9 +9,10 @@
 
 use aya_ebpf::{helpers::bpf_probe_read_user, macros::lsm, programs::LsmContext};
 use ossc_common::{
-    Claim, LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_FULL,
-    LOCK_GUARD, LOCK_HELD_READS, LOCK_HOLDS_READS, LOCK_IS_ABANDONED, LOCK_IS_GUARD, LOCK_REMOVE,
-    LOCK_REQUESTS, LOCK_WAS_MAPPED, Lock, LockedFile, REFUSE_ALL, REFUSE_CLOSED, REFUSE_UNHELD, WAS_MAPPED,
+    Claim, LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_ADD_SPARSE, LOCK_DISABLE, LOCK_DONE,
+    LOCK_EXEMPT, LOCK_FULL, LOCK_GUARD, LOCK_HELD_READS, LOCK_HOLDS_READS, LOCK_IS_ABANDONED, LOCK_IS_GUARD,
+    LOCK_REMOVE, LOCK_REQUESTS, LOCK_WAS_MAPPED, Lock, LockedFile, REFUSE_ALL, REFUSE_CLOSED, REFUSE_HOLES,
+    REFUSE_UNHELD, WAS_MAPPED,
 };
 
 use super::tables::{
@@ -33,24 +34,36 @@ const LOOP_CONFIGURE: u32 = 0x4c0a;
 fn lock_request(ctx: LsmContext) -> i32 {
     let request: u32 = ctx.arg(1);
     if u64::from(request) == FIEMAP {
-        return if is_refused(&identify(ctx.arg(0)), refused_now()) { EIO } else { 0 };
+        return if is_refused(&identify(ctx.arg(0)), refused_now() | REFUSE_HOLES) { EIO } else { 0 };
     }
     if matches!(request, LOOP_SET_FD | LOOP_CHANGE_FD | LOOP_CONFIGURE) && refused_now() != 0 {
         return if is_loop_refused(request, ctx.arg(2)).unwrap_or(false) { EIO } else { 0 };
     }
-    // The agent's requests differ only in their lowest byte. Any other ioctl is allowed.
-    if request & !0xff != LOCK_REQUESTS {
+    if !is_request(request) {
         return 0;
     }
 
-    let id: u64 = ctx.arg(2);
-    let Some(lock) = LOCKS.get_ptr_mut(id) else { return 0 };
-    // The hook can answer only with an errno, so success has an errno of its own.
-    // SAFETY: the kernel keeps the memory of an entry while a program runs.
-    match execute(request, id, unsafe { &mut *lock }, ctx.arg(0)) {
-        Some(()) => -LOCK_DONE,
-        None => -LOCK_FULL,
+    // The kernel's verifier must see that the result is a negative errno.
+    match answer(request, ctx.arg(2), ctx.arg(0), &identify(ctx.arg(0))) {
+        Some(LOCK_DONE) => -LOCK_DONE,
+        Some(_) => -LOCK_FULL,
+        None => 0,
     }
+}
+
+/// Whether an ioctl is a request to a lock. These differ only in their lowest byte.
+#[inline(always)]
+pub(super) fn is_request(request: u32) -> bool {
+    request & !0xff == LOCK_REQUESTS
+}
+
+/// Executes a request about `file`, and returns its errno. `None` if these programs have no lock with this id.
+#[inline(always)]
+pub(super) fn answer(request: u32, id: u64, file: Address, identity: &LockedFile) -> Option<i32> {
+    // SAFETY: the kernel keeps the memory of an entry while a program runs.
+    let lock = unsafe { &mut *LOCKS.get_ptr_mut(id)? };
+    // The hook can answer only with an errno, so success has an errno of its own.
+    Some(if execute(request, id, lock, file, identity).is_some() { LOCK_DONE } else { LOCK_FULL })
 }
 
 /// Whether the new backing file of a loop device is refused. The device would read the file unnoticed by fanotify.
@@ -70,15 +83,14 @@ fn is_loop_refused(request: u32, argument: u64) -> Option<bool> {
 
 /// Executes a request to the lock `id`. Returns `None` if the request fails, or if it is a question whose answer is no.
 #[inline(always)]
-fn execute(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> {
-    let identity = identify(file);
-
-    // The first three requests add a claim, and `when` says under which conditions the claim refuses the file. All
+fn execute(request: u32, id: u64, lock: &mut Lock, file: Address, identity: &LockedFile) -> Option<()> {
+    // The first four requests add a claim, and `when` says under which conditions the claim refuses the file. All
     // other requests return from here.
     let when = match request {
         LOCK_ADD => REFUSE_ALL,
         LOCK_ADD_CLOSED => REFUSE_ALL | REFUSE_CLOSED,
         LOCK_ADD_READ_ONLY => REFUSE_ALL | REFUSE_UNHELD,
+        LOCK_ADD_SPARSE => REFUSE_ALL | REFUSE_HOLES,
         LOCK_EXEMPT => return exempt(id),
         LOCK_GUARD => return guard(id, lock, private_data_of_file(file)?),
         LOCK_HELD_READS => {
@@ -87,12 +99,12 @@ fn execute(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> 
         }
         LOCK_HOLDS_READS => return (event_bits(file)? == lock.event_bits).then_some(()),
         LOCK_WAS_MAPPED => {
-            let [earlier, later] = claims(&identity)?;
+            let [earlier, later] = claims(identity)?;
             let was_mapped = |claim: &Claim| claim.lock == id && claim.when & WAS_MAPPED != 0;
             return (was_mapped(earlier) || was_mapped(later)).then_some(());
         }
         LOCK_REMOVE => {
-            release(&identity, id);
+            release(identity, id);
             return Some(());
         }
         LOCK_IS_GUARD => {
@@ -103,7 +115,7 @@ fn execute(request: u32, id: u64, lock: &mut Lock, file: Address) -> Option<()> 
         _ => return None,
     };
 
-    add(&identity, Claim { lock: id, when })
+    add(identity, Claim { lock: id, when })
 }
 
 /// Makes the fanotify group at this kernel address the lock's guard.

@@ -7,32 +7,29 @@
 //! - A reader that waited inside a read continues to the page cache, to the disk, or to its mapping.
 //! - A reader that waited in open(2) may search the file for holes, as cp(1) does, and would copy only zeros.
 //!
-//! The programs here run at those later steps. They cannot make a call fail, so they send a fatal signal.
+//! The programs here run at those later steps. They cannot make a call fail, so they send SIGKILL. Any other signal
+//! could be blocked or handled, and the first process of a container would ignore it (pid_namespaces(7)).
 
 use aya_ebpf::{
-    helpers::generated::{bpf_send_signal, bpf_send_signal_thread},
+    helpers::generated::bpf_send_signal,
     macros::{fentry, raw_tracepoint},
     programs::{FEntryContext, RawTracePointContext},
 };
 
-use ossc_common::{REFUSE_ALL, REFUSE_UNHELD};
+use ossc_common::{REFUSE_ALL, REFUSE_HOLES, REFUSE_UNHELD};
 
 use super::{is_refused, refused_now};
-use crate::holes::SEEKS;
+use crate::holes::locates_holes;
 use crate::kernel::{
-    Address, current_task, file_of_descriptor, file_of_request, inode_of_file, inode_of_mapping, locked_file,
-    member,
+    Address, file_of_descriptor, file_of_request, inode_of_file, inode_of_mapping, locked_file, member,
 };
 use crate::maps::setting;
 
 const SIGKILL: u32 = 9;
-const SIGBUS: u32 = 7;
-/// The value of a signal's handler if the signal has its default action.
-const SIG_DFL: u64 = 0;
 
-/// Stops a read that has looked up its pages.
+/// Stops a read or a page fault that looks up its pages.
 ///
-/// The tracepoint has `TP_PROTO(struct address_space *mapping, ...)` (include/trace/events/filemap.h).
+/// Its tracepoints have `TP_PROTO(struct address_space *mapping, ...)` (include/trace/events/filemap.h).
 #[raw_tracepoint]
 fn lock_pages(ctx: RawTracePointContext) {
     end_reader(REFUSE_ALL, || inode_of_mapping(ctx.arg(0)));
@@ -67,50 +64,43 @@ fn lock_mapping(ctx: FEntryContext) {
 /// Runs on entry to `__x64_sys_lseek(const struct pt_regs *)`.
 #[fentry]
 fn lock_seek(ctx: FEntryContext) {
-    let registers: Address = ctx.arg(0);
-
-    // While the file is loading, its holes are bytes that have not arrived yet.
-    end_reader(REFUSE_ALL | REFUSE_UNHELD, || {
-        // The descriptor and `whence` are 32-bit arguments, so the upper halves of their registers are ignored.
-        let whence: u64 = member(registers, setting!(offsets.third_argument))?;
-        if !SEEKS.contains(&(whence & u64::from(u32::MAX))) {
-            return None;
-        }
-
-        let descriptor: u64 = member(registers, setting!(offsets.first_argument))?;
-        inode_of_file(file_of_descriptor(descriptor & u64::from(u32::MAX))?)
-    });
+    end_search(ctx.arg(0));
 }
 
-/// Kills the current process if one of the `refused` flags applies to this inode.
+/// Kills the current process if its lseek(2) takes missing bytes for holes. `registers` is the call's `pt_regs`.
+#[inline(always)]
+pub(super) fn end_search(registers: Address) -> Option<()> {
+    // The descriptor and `whence` are 32-bit arguments, so the upper halves of their registers are ignored.
+    let whence: u32 = member(registers, setting!(offsets.third_argument))?;
+    let offset: u64 = member(registers, setting!(offsets.second_argument))?;
+    if !locates_holes(whence.into(), offset) {
+        return None;
+    }
+
+    let descriptor: u32 = member(registers, setting!(offsets.first_argument))?;
+    let inode = inode_of_file(file_of_descriptor(descriptor.into())?)?;
+    kill_if_refused(inode, (refused_now() & (REFUSE_ALL | REFUSE_UNHELD)) | REFUSE_HOLES);
+    Some(())
+}
+
+/// Kills the current process if one of the `refused` flags is in force, and applies to this inode.
 ///
 /// `inode` is a closure, so that the inode is looked up only while some lock refuses something.
 #[inline(always)]
-fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
+pub(super) fn end_reader(refused: u64, inode: impl FnOnce() -> Option<Address>) {
     let refused = refused_now() & refused;
-    if refused != 0 && inode().and_then(locked_file).is_some_and(|file| is_refused(&file, refused)) {
-        // SAFETY: the helpers take no pointers.
-        unsafe {
-            // The thread must not run another instruction of its program. If SIGBUS cannot ensure that, send SIGKILL.
-            if ends_by_sigbus().unwrap_or(false) {
-                bpf_send_signal_thread(SIGBUS)
-            } else {
-                bpf_send_signal(SIGKILL)
-            }
-        };
+    if refused != 0
+        && let Some(inode) = inode()
+    {
+        kill_if_refused(inode, refused);
     }
 }
 
-/// Whether SIGBUS kills the current thread immediately.
-///
-/// SIGBUS does not if the thread blocks the signal, as the workers of io_uring do. Nor does it if the program has a
-/// handler, as all Rust programs have.
-fn ends_by_sigbus() -> Option<bool> {
-    let task = current_task();
-    let blocked: u64 = member(task, setting!(offsets.task_blocked))?;
-    let handlers: Address = member(task, setting!(offsets.task_handlers))?;
-    let handler: u64 = member(handlers, setting!(offsets.sigbus_handler))?;
-
-    let is_blocked = blocked & (1 << (SIGBUS - 1)) != 0;
-    Some(!is_blocked && handler == SIG_DFL)
+/// Kills the current process if a lock refuses it this inode under one of the `refused` flags.
+#[inline(always)]
+pub(super) fn kill_if_refused(inode: Address, refused: u64) {
+    if locked_file(inode).is_some_and(|file| is_refused(&file, refused)) {
+        // SAFETY: the helper takes no pointers.
+        unsafe { bpf_send_signal(SIGKILL) };
+    }
 }

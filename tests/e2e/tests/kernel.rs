@@ -10,6 +10,7 @@ mod lock;
 mod node;
 mod readers;
 mod single_reads;
+mod stopped_readers;
 mod trace;
 mod waits;
 mod warm;

@@ -49,7 +49,7 @@ const NEED_PRE_CONTENT_EVENTS: [&str; 9] = [
     "recovery::shutdown::a_file_that_stays_open_ends_early_and_holds_nobody_up",
     "recovery::shutdown::a_machine_that_shuts_down_is_not_held_up",
     "readers::ways_in::after_the_end::proc_descriptors_show_no_bytes_after_the_agent_exits",
-    "readers::ways_in::copies::seek_hole_sees_holes_and_is_logged",
+    "readers::ways_in::copies::a_search_for_holes_is_fatal_and_logged",
     "readers::ways_in::mounts::readers_beside_an_overlayfs_get_their_range_at_once",
     "service::privileges::reads_of_any_user_wait_for_their_own_bytes",
 ];

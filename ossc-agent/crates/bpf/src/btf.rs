@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use btf_rs::{Backend, Btf, Type};
-use nix::sys::signal::Signal;
 use ossc_common::Offsets;
 use regex::Regex;
 
@@ -32,16 +31,16 @@ const STRUCTURES: [&str; 19] = [
     "dentry",
     "fdtable",
     "file",
+    "file_lock",
+    "file_lock_core",
     "files_struct",
     "folio",
     "inode",
     "iov_iter",
-    "k_sigaction",
     "kiocb",
     "path",
     "pt_regs",
     "qstr",
-    "sighand_struct",
     "signal_struct",
     "super_block",
     "task_struct",
@@ -148,6 +147,10 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
     let register = |name, number: u32| {
         at("pt_regs", name).or_else(|_| at("pt_regs", "regs").map(|registers| registers + 8 * number))
     };
+    // Linux 6.9 moved these members of `file_lock` into a structure at its beginning.
+    let of_flock = |name| {
+        at("file_lock_core", &format!("flc_{name}")).or_else(|_| at("file_lock", &format!("fl_{name}")))
+    };
 
     Ok(Offsets {
         task_pid: at("task_struct", "pid")?,
@@ -164,12 +167,14 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         // for 0 where it needs an offset.
         task_leader: optional("task_struct", "group_leader"),
         task_started: optional("task_struct", "start_time"),
-        task_blocked: optional("task_struct", "blocked"),
-        task_handlers: optional("task_struct", "sighand"),
-        sigbus_handler: sigbus_handler(types).unwrap_or(0),
-        first_argument: register("di", 0).unwrap_or(0),
+        call_number: at("pt_regs", "orig_ax").or_else(|_| at("pt_regs", "syscallno")).unwrap_or(0),
+        // On arm64, the result of a call overwrites the register of its first argument.
+        first_argument: at("pt_regs", "di").or_else(|_| at("pt_regs", "orig_x0")).unwrap_or(0),
+        second_argument: register("si", 1).unwrap_or(0),
         third_argument: register("dx", 2).unwrap_or(0),
         file_private: optional("file", "private_data"),
+        flock_file: of_flock("file").unwrap_or(0),
+        flock_type: of_flock("type").unwrap_or(0),
         inode_generation: optional("inode", "i_generation"),
         inode_links: optional("inode", "i_nlink"),
         super_block_magic: optional("super_block", "s_magic"),
@@ -194,20 +199,6 @@ fn offsets(types: &KernelTypes) -> Result<Offsets, String> {
         buffers_are_source: optional("iov_iter", "data_source"),
         ..folio_offsets
     })
-}
-
-/// Returns the offset of the SIGBUS handler in a `sighand_struct`, the kernel's table of a process's signal handlers.
-fn sigbus_handler(types: &KernelTypes) -> Option<u32> {
-    let found = types.found.get("k_sigaction")?;
-    let action_size = found.iter().find_map(|(_, kind)| match kind {
-        Type::Struct(structure) => u32::try_from(structure.size()).ok(),
-        _ => None,
-    })?;
-
-    // The member `action` is an array with one entry for each signal, beginning with signal 1.
-    let actions = types.offset("sighand_struct", "action").ok()?;
-    let index = Signal::SIGBUS as u32 - 1;
-    Some(actions + index * action_size)
 }
 
 /// Returns the offsets that lead to a file's folios (groups of pages in the page cache). `at` looks up the offset of a
@@ -312,8 +303,7 @@ mod tests {
         assert_eq!(offsets.task_tgid, offsets.task_pid + 4);
         assert!(offsets.inode_marks > 0 && offsets.request_position > 0 && offsets.buffers_are_source > 0);
         assert!(offsets.cache_head > 0 && offsets.folio_mapped > 0);
-        // The fourth member of `struct sigaction` is the last one, so an action has 32 bytes.
-        assert_eq!((offsets.sigbus_handler - 6 * 32) % 8, 0);
+        assert!(offsets.flock_file > 0 && offsets.flock_type > 0 && offsets.call_number > 0);
         for function in FUNCTIONS {
             assert!(layout().unwrap().functions.contains_key(function), "{function}");
         }

@@ -16,7 +16,7 @@ use aya_log::EbpfLogger;
 use nix::libc;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 use ossc_base::error_chain;
-use ossc_common::{CGROUPS_MAX, Offsets, Settings, THREADS_MAX};
+use ossc_common::{CGROUPS_MAX, Offsets, Settings, SystemCalls, THREADS_MAX};
 use tracing::level_filters::LevelFilter;
 
 use super::consumer::Logger;
@@ -85,6 +85,7 @@ pub(super) fn load(
         stalls: config.stalls.into(),
         // The offsets are all zero if they are unknown. `attach` then leaves out the programs that would use them.
         offsets: offsets.copied().unwrap_or_default(),
+        calls: SystemCalls::default(),
     };
     let mut programs = load_object(settings).map_err(Error::Load)?;
 
@@ -126,10 +127,26 @@ fn kernel_function(name: &str) -> Option<(u32, u32)> {
 
 /// Creates the maps for the programs of the module `lock`, which fail accesses to incomplete files.
 ///
-/// These programs use no settings except the offsets.
+/// These programs use no settings except the offsets and the numbers of system calls.
 pub(super) fn load_for_lock(offsets: Offsets) -> Result<Ebpf, EbpfError> {
     raise_memlock_limit();
-    load_object(Settings { offsets, ..Settings::default() })
+    load_object(Settings { offsets, calls: system_calls(), ..Settings::default() })
+}
+
+fn system_calls() -> SystemCalls {
+    #[cfg(target_arch = "x86_64")]
+    let open = libc::SYS_open;
+    // Newer architectures have no open(2).
+    #[cfg(not(target_arch = "x86_64"))]
+    let open = libc::SYS_openat;
+
+    let number = |call: libc::c_long| u32::try_from(call).unwrap_or_default();
+    SystemCalls {
+        opens: [open, libc::SYS_openat, libc::SYS_openat2, libc::SYS_open_by_handle_at].map(number),
+        ioctl: number(libc::SYS_ioctl),
+        lseek: number(libc::SYS_lseek),
+        copy_file_range: number(libc::SYS_copy_file_range),
+    }
 }
 
 /// Creates the object's maps in the kernel.

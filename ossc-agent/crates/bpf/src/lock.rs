@@ -6,7 +6,9 @@
 //!
 //! The *kernel lock* prevents that. It is a set of eBPF programs that notice when the group closes, and then refuse the
 //! readers (`ossc-ebpf/src/lock.rs`). The programs are pinned in /sys/fs/bpf, so they outlive the agent and its
-//! container.
+//! container. Where the kernel forbids programs at its functions, the lock uses tracepoints, and kills the readers.
+//!
+//! The group cannot hold a search for a file's holes, so the lock refuses that even while the group exists.
 //!
 //! The agent creates a lock before the first incomplete file is visible. It adds each incomplete file to the lock, and
 //! removes the lock when the last file is complete.
@@ -28,8 +30,9 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
+use ossc_base::error_chain;
 use ossc_common::{
-    LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_EXEMPT, LOCK_GUARD, LOCK_HELD_READS,
+    LOCK_ADD, LOCK_ADD_CLOSED, LOCK_ADD_READ_ONLY, LOCK_ADD_SPARSE, LOCK_EXEMPT, LOCK_GUARD, LOCK_HELD_READS,
     LOCK_HOLDS_READS, LOCK_REMOVE, LOCK_WAS_MAPPED,
 };
 pub use shared::HeldCalls;
@@ -70,12 +73,10 @@ impl KernelLock {
         let create = |add_programs: &dyn Fn(&PinnedLock) -> Result<(), LockError>| {
             let id = random_id().map_err(LockError::Id)?;
             let lock = Self { pinned: PinnedLock::create(model_dir, id).map_err(LockError::Create)?, held };
-            // The last two steps exempt this process from the lock, and tell the programs which fanotify group to
-            // observe.
             let started = add_programs(&lock.pinned)
                 .and_then(|()| shared::register(&lock.pinned, variant, model_dir))
                 .and_then(|()| lock.request(directory.as_fd(), LOCK_EXEMPT))
-                .and_then(|()| lock.request(group, LOCK_GUARD));
+                .and_then(|()| lock.observe(group));
 
             if let Err(error) = started {
                 // Ignore a failed removal, because the first error is the one to report.
@@ -118,10 +119,57 @@ impl KernelLock {
         {
             return Ok(lock);
         }
-        attach(Hooks::ModifyReturn)
+        match attach(Hooks::ModifyReturn) {
+            // A program that may open files early must survive a refused mapping, which takes an errno.
+            Err(error) if held != HeldCalls::OpensAndReads => {
+                let error = error_chain(&error);
+                tracing::debug!(event = "kernel_lock_refused", error, "trying a lock at tracepoints instead");
+                attach(Hooks::Tracepoints)
+            }
+            attached => attached,
+        }
     }
 
-    /// Returns how the programs hook into the kernel's security checks: `lsm` or `modify_return`.
+    /// Creates a lock that only refuses searches for holes, for an agent without a usable /sys/fs/bpf.
+    ///
+    /// Nothing keeps this lock after the end of this process, so it is of no use when the fanotify group closes.
+    ///
+    /// # Errors
+    /// The kernel refuses the programs.
+    pub fn unpinned(model_dir: &Path) -> Result<Self, LockError> {
+        let directory = File::open(model_dir).map_err(LockError::ModelDir)?;
+        // The fewest programs that notice a search are those for a group that holds opens.
+        let variant = Variant::new(HeldCalls::Opens, &directory)?;
+        let programs = programs::load(variant, Hooks::Tracepoints)?;
+
+        let id = random_id().map_err(LockError::Id)?;
+        let pinned = PinnedLock::create_private(model_dir, id).map_err(LockError::Create)?;
+        programs.attach(&pinned)?;
+        shared::register(&pinned, variant, model_dir)?;
+
+        let lock = Self { pinned, held: HeldCalls::Accesses };
+        lock.request(directory.as_fd(), LOCK_EXEMPT)?;
+        Ok(lock)
+    }
+
+    /// Tells the programs which fanotify group to observe.
+    fn observe(&self, group: BorrowedFd<'_>) -> Result<(), LockError> {
+        // Programs at tracepoints notice the end of the group by the removal of this flock, which belongs to all
+        // duplicates of the descriptor (`ossc-ebpf/src/lock/tracepoints.rs`).
+        if self.kills() {
+            let group = File::from(group.try_clone_to_owned().map_err(LockError::Group)?);
+            group.try_lock_shared().map_err(|error| LockError::Group(error.into()))?;
+        }
+        self.request(group, LOCK_GUARD)
+    }
+
+    /// Whether the lock kills the readers that it refuses, because it cannot make their calls fail.
+    #[must_use]
+    pub fn kills(&self) -> bool {
+        self.pinned.uses_tracepoints()
+    }
+
+    /// Returns how the programs hook into the kernel: `lsm`, `modify_return` or `tracepoints`.
     #[must_use]
     pub fn hooks(&self) -> String {
         shared::read_note(&self.pinned, shared::HOOKS).unwrap_or_default().display().to_string()
@@ -136,7 +184,7 @@ impl KernelLock {
     pub fn add(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
         // If the group holds only some calls, it cannot make every read and mapping wait. `LOCK_ADD_CLOSED` then makes
         // the lock refuse reads and mappings from now on, even while the group exists.
-        let request = if self.held == HeldCalls::Accesses { LOCK_ADD } else { LOCK_ADD_CLOSED };
+        let request = if self.held == HeldCalls::Accesses { LOCK_ADD_SPARSE } else { LOCK_ADD_CLOSED };
         self.request(file, request)
     }
 
@@ -182,14 +230,26 @@ impl KernelLock {
         self.request(file, LOCK_WAS_MAPPED).is_ok()
     }
 
-    /// Adds a file that other processes may already have open.
+    /// Lifts what the lock refuses while the fanotify group exists, because all bytes of the file have arrived.
+    ///
+    /// # Errors
+    /// As for [`Self::add`].
+    pub fn allow_reads(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
+        // Such a lock refuses nothing yet. And before Linux 5.19, the caller may lack the capability to read an answer.
+        if self.held == HeldCalls::Opens && self.kills() {
+            return Ok(());
+        }
+        self.request(file, LOCK_ADD)
+    }
+
+    /// Adds a complete file that is about to lose its bytes, and that other processes may have open.
     ///
     /// Those processes may keep reading the file for as long as the fanotify group is open.
     ///
     /// # Errors
     /// As for [`Self::add`].
     pub fn add_readable(&self, file: BorrowedFd<'_>) -> Result<(), LockError> {
-        self.request(file, LOCK_ADD)
+        self.request(file, if self.held == HeldCalls::Accesses { LOCK_ADD_SPARSE } else { LOCK_ADD })
     }
 
     /// Unlocks a complete file.

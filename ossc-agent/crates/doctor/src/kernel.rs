@@ -176,7 +176,7 @@ fn check_kernel_lock(dir: &Path) -> Check {
     let lock = KernelLock::new(dir, group.as_fd(), held);
     match lock.and_then(|lock| lock.remove()) {
         Ok(()) => {
-            Check::ok("kernel lock", "readers get errors if agent and keeper are killed at the same moment")
+            Check::ok("kernel lock", "readers are stopped if agent and keeper are killed at the same moment")
         }
         Err(error) => Check::warn("kernel lock", error_chain(&error), advice),
     }

@@ -18,8 +18,9 @@ use ossc_sys::{mounts, procfs};
 
 /// Process names of the programs whose open(2) waits for the whole file (proc_pid_comm(5), at most 15 bytes).
 ///
-/// Some of these programs search for holes in the files that they copy. The others attach a file to a loop device,
-/// whose reads send no events. docs/reference/readers.md has the same list.
+/// Some of these programs search for holes in the files that they copy. The kernel lock would kill them for that, like any
+/// other program, so the wait is what lets them succeed. The others attach a file to a loop device, whose reads send no
+/// events. docs/reference/readers.md has the same list.
 const WHOLE_FILE_PROGRAMS: [&str; 18] = [
     // Programs that archive or copy files. They find holes with SEEK_HOLE, SEEK_DATA or FIEMAP.
     "tar",

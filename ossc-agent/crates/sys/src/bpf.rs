@@ -13,8 +13,10 @@ use std::{io, ptr};
 use nix::errno::Errno;
 
 /// Commands, program types and attach types from include/uapi/linux/bpf.h.
+const BPF_MAP_LOOKUP_ELEM: libc::c_int = 1;
 const BPF_PROG_LOAD: libc::c_int = 5;
 const BPF_OBJ_PIN: libc::c_int = 6;
+const BPF_OBJ_GET: libc::c_int = 7;
 const BPF_RAW_TRACEPOINT_OPEN: libc::c_int = 17;
 const BPF_PROG_TYPE_RAW_TRACEPOINT: u32 = 17;
 const BPF_PROG_TYPE_TRACING: u32 = 26;
@@ -22,6 +24,7 @@ const BPF_PROG_TYPE_LSM: u32 = 29;
 const BPF_TRACE_FENTRY: u32 = 24;
 const BPF_MODIFY_RETURN: u32 = 26;
 const BPF_LSM_MAC: u32 = 27;
+const BPF_F_RDONLY: u32 = 1 << 3;
 /// Size of the buffer in which the kernel's verifier explains why it rejected a program.
 const LOG_BYTES: usize = 1 << 18;
 
@@ -76,14 +79,24 @@ struct LoadAttributes {
     attach_function: u32,
 }
 
-/// The arguments (`union bpf_attr`) of two commands with the same layout.
+/// The arguments (`union bpf_attr`) of three commands with the same layout.
 ///
 /// `BPF_RAW_TRACEPOINT_OPEN` takes a tracepoint's name and a program. `BPF_OBJ_PIN` takes a path and the object to pin.
+/// `BPF_OBJ_GET` takes a path and flags.
 #[repr(C)]
 struct StringAndFd {
     string: u64,
     fd: RawFd,
+    flags: u32,
+}
+
+/// The arguments of `BPF_MAP_LOOKUP_ELEM`.
+#[repr(C)]
+struct LookupAttributes {
+    map: RawFd,
     padding: u32,
+    key: u64,
+    value: u64,
 }
 
 /// Loads a program. Its instructions are in the form of `struct bpf_insn`.
@@ -152,7 +165,7 @@ pub fn attach(program: BorrowedFd<'_>, at: AttachPoint) -> io::Result<OwnedFd> {
         AttachPoint::RawTracepoint(name) => address(name.as_ptr()),
         _ => 0,
     };
-    let attributes = StringAndFd { string: name, fd: program.as_raw_fd(), padding: 0 };
+    let attributes = StringAndFd { string: name, fd: program.as_raw_fd(), flags: 0 };
     call(BPF_RAW_TRACEPOINT_OPEN, &attributes).map(own)
 }
 
@@ -162,8 +175,25 @@ pub fn attach(program: BorrowedFd<'_>, at: AttachPoint) -> io::Result<OwnedFd> {
 /// The directory is not in a bpf file system, or the name exists.
 pub fn pin(link: BorrowedFd<'_>, path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
-    let attributes = StringAndFd { string: address(path.as_ptr()), fd: link.as_raw_fd(), padding: 0 };
+    let attributes = StringAndFd { string: address(path.as_ptr()), fd: link.as_raw_fd(), flags: 0 };
     call(BPF_OBJ_PIN, &attributes).map(drop)
+}
+
+/// Reads one slot of the array that is pinned at `path`. The array's values must be of type `u64`.
+pub(crate) fn read_pinned_slot(path: &Path, slot: u32) -> io::Result<u64> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let attributes = StringAndFd { string: address(path.as_ptr()), fd: 0, flags: BPF_F_RDONLY };
+    let map = own(call(BPF_OBJ_GET, &attributes)?);
+
+    let mut value = 0_u64;
+    let attributes = LookupAttributes {
+        map: map.as_raw_fd(),
+        padding: 0,
+        key: address(&raw const slot),
+        value: address(&raw mut value),
+    };
+    call(BPF_MAP_LOOKUP_ELEM, &attributes)?;
+    Ok(value)
 }
 
 /// Converts a pointer to the 64-bit number that `union bpf_attr` uses for addresses.
@@ -171,10 +201,10 @@ fn address<T>(pointer: *const T) -> u64 {
     pointer.expose_provenance() as u64
 }
 
-/// Calls bpf(2), and returns the result: a new descriptor, or 0 for `BPF_OBJ_PIN`.
+/// Calls bpf(2), and returns the result: a new descriptor, or 0.
 fn call<T>(command: libc::c_int, attributes: &T) -> io::Result<RawFd> {
     // SAFETY: `T` is one of the structures above, and its size is passed to the kernel. All addresses in it point to
-    // values that live until the call returns, and the kernel writes only into the log.
+    // values that live until the call returns, and the kernel writes only into the log or the value.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, ptr::from_ref(attributes), size_of::<T>()) };
     // bpf(2) returns an `int`, so the conversion cannot fail.
     Ok(RawFd::try_from(Errno::result(result)?).unwrap_or(-1))

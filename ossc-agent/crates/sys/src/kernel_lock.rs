@@ -17,8 +17,9 @@ mod search;
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, TryLockError};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -26,13 +27,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 pub use self::search::DirectoryId;
-use super::lease;
+use super::procfs::fd_path;
+use super::{bpf, lease};
 use nix::errno::Errno;
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
-use ossc_common::{LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_IS_ABANDONED, LOCK_IS_GUARD};
+use ossc_common::{
+    LOCK_ANSWER_SLOTS, LOCK_DISABLE, LOCK_DONE, LOCK_EXEMPT, LOCK_IS_ABANDONED, LOCK_IS_GUARD,
+};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 /// The bpf file system, with the locks of all model directories.
 const ROOT: &str = "/sys/fs/bpf";
+/// The entry of a lock at tracepoints that holds its answers. Other locks lack it.
+pub const ANSWERS: &str = "LOCK_ANSWERS";
 /// Maximum number of locks per model directory. Two locks exist while an agent replaces an old lock.
 const MAX_LOCKS: u32 = 64;
 /// How long to wait for another process that is creating a lock. Attaching the programs takes a fraction of this time.
@@ -72,7 +79,7 @@ pub fn has_file_system() -> io::Result<bool> {
 }
 
 /// The directory of a lock.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct PinnedLock {
     path: PathBuf,
     /// The lock's id. It is 0 if the directory is empty, because an agent was killed while it created or removed the
@@ -81,6 +88,14 @@ pub struct PinnedLock {
     model_dir: DirectoryId,
     /// Whether the lock's directory belongs to the user of this process.
     is_own: bool,
+    /// The file system of a lock that only this process knows. `path` leads through this descriptor.
+    _private_root: Option<Arc<OwnedFd>>,
+}
+
+impl PartialEq for PinnedLock {
+    fn eq(&self, other: &Self) -> bool {
+        self.path == other.path && self.id == other.id
+    }
 }
 
 impl PinnedLock {
@@ -89,15 +104,34 @@ impl PinnedLock {
     /// # Errors
     /// The bpf file system is not writable.
     pub fn create(model_dir: &Path, id: u64) -> io::Result<Self> {
+        Self::create_in(Path::new(ROOT), model_dir, id)
+    }
+
+    /// Creates the directory of a new lock in a bpf file system that is mounted nowhere, and ends with this value.
+    ///
+    /// # Errors
+    /// This process may not create a file system.
+    pub fn create_private(model_dir: &Path, id: u64) -> io::Result<Self> {
+        let context = fsopen("bpf", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        fsconfig_create(&context)?;
+        let root = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+
+        let lock = Self::create_in(&fd_path(&root), model_dir, id)?;
+        Ok(Self { _private_root: Some(Arc::new(root)), ..lock })
+    }
+
+    fn create_in(root: &Path, model_dir: &Path, id: u64) -> io::Result<Self> {
         let model_dir = DirectoryId::of(model_dir)?;
         let DirectoryId { device, inode } = model_dir;
 
         // Use the lowest number whose directory does not exist yet.
         for number in 0..MAX_LOCKS {
-            let path = Path::new(ROOT).join(format!("ossc-{device:x}-{inode:x}-{number}"));
+            let path = root.join(format!("ossc-{device:x}-{inode:x}-{number}"));
             match DirBuilder::new().mode(0o700).create(&path) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                result => return result.map(|()| Self { path, id, model_dir, is_own: true }),
+                result => {
+                    return result.map(|()| Self { path, id, model_dir, is_own: true, _private_root: None });
+                }
             }
         }
         Err(ErrorKind::AlreadyExists.into())
@@ -119,7 +153,7 @@ impl PinnedLock {
         let id = name.to_string_lossy().split('-').next().and_then(|id| u64::from_str_radix(id, 16).ok());
 
         let is_own = metadata.uid() == nix::unistd::geteuid().as_raw();
-        Ok(Some(Self { path, id: id.unwrap_or(0), model_dir, is_own }))
+        Ok(Some(Self { path, id: id.unwrap_or(0), model_dir, is_own, _private_root: None }))
     }
 
     /// Whether the lock belongs to the user of this process. The locks of other users may contain anything: by default,
@@ -169,7 +203,14 @@ impl PinnedLock {
         Ok(names)
     }
 
-    /// Sends a request about the file behind `fd`. Needs no privileges.
+    /// Whether the lock's programs run at tracepoints, where they cannot change the result of a call.
+    #[must_use]
+    pub fn uses_tracepoints(&self) -> bool {
+        self.entry(ANSWERS).exists()
+    }
+
+    /// Sends a request about the file behind `fd`. Needs no privileges, except `CAP_BPF` or `CAP_SYS_ADMIN` for a lock at
+    /// tracepoints before Linux 5.19.
     ///
     /// The request is an ioctl(2) on that file, which the lock's eBPF program intercepts.
     ///
@@ -177,17 +218,37 @@ impl PinnedLock {
     /// The lock does not answer (ENOTTY), or did not carry out the request (ENOSPC).
     pub fn request(&self, fd: BorrowedFd<'_>, request: u32) -> io::Result<()> {
         for _ in 0..ATTEMPTS {
-            // SAFETY: the argument is a number. No file system treats it as an address, because no file system knows
-            // this request.
-            match unsafe { libc::ioctl(fd.as_raw_fd(), libc::c_ulong::from(request), self.id) } {
-                // The lock answers by making the ioctl fail, so even success arrives as an error number, `LOCK_DONE`.
-                // ENOTTY means that no eBPF program answered and the request reached the file system, so try again.
-                -1 if Errno::last_raw() == LOCK_DONE => return Ok(()),
-                -1 if Errno::last() != Errno::ENOTTY => return Err(io::Error::last_os_error()),
-                _ => thread::sleep(PAUSE),
+            // Even success arrives as an error number. ENOTTY means that no eBPF program answered, so try again.
+            match self.send(fd, request)? {
+                LOCK_DONE => return Ok(()),
+                libc::ENOTTY => thread::sleep(PAUSE),
+                errno => return Err(io::Error::from_raw_os_error(errno)),
             }
         }
         Err(Errno::ENOTTY.into())
+    }
+
+    /// Sends a request once, and returns the error number that answers it.
+    fn send(&self, fd: BorrowedFd<'_>, request: u32) -> io::Result<i32> {
+        // Each `RandomState` has other keys. No tag is 0, because an unused slot has that tag.
+        let tag = u32::try_from(RandomState::new().hash_one(request) >> 32).unwrap_or_default().max(1);
+        let tagged_request = (u64::from(tag) << 32) | u64::from(request);
+
+        // SAFETY: the argument is a number. No file system treats it as an address, because no file system knows this
+        // request.
+        let result = unsafe { libc::syscall(libc::SYS_ioctl, fd.as_raw_fd(), tagged_request, self.id) };
+        let errno = if result == -1 { Errno::last_raw() } else { libc::ENOTTY };
+        if !self.uses_tracepoints() {
+            return Ok(errno);
+        }
+
+        let answer = match bpf::read_pinned_slot(&self.entry(ANSWERS), tag % LOCK_ANSWER_SLOTS) {
+            // Another process is removing the lock.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(libc::ENOTTY),
+            answer => answer?,
+        };
+        // Without the tag, the slot yields a number that is too large.
+        Ok(i32::try_from(answer ^ (u64::from(tag) << 32)).unwrap_or(libc::ENOTTY))
     }
 
     /// Whether the lock is abandoned, which means that no fanotify group blocks the readers of its files.

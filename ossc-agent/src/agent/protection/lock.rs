@@ -163,7 +163,7 @@ impl FileLock {
                 event = "kernel_lock_attached",
                 ms = millis(started.elapsed()),
                 hooks = lock.as_ref().map(KernelLock::hooks).unwrap_or_default(),
-                "kernel lock attached; readers of incomplete files get errors if agent and keeper are both killed"
+                "kernel lock attached; readers of incomplete files are stopped if agent and keeper are both killed"
             ),
             Some(error) => tracing::warn!(
                 name: "kernel_lock_missing",
@@ -178,6 +178,23 @@ impl FileLock {
             None => Ok(()),
         };
         self.status.set(Some(result));
+        lock.ok().or_else(|| self.attach_for_holes())
+    }
+
+    /// Attaches what works without /sys/fs/bpf: a lock that stops searches for holes while this process lives.
+    fn attach_for_holes(&self) -> Option<KernelLock> {
+        // If open(2) waits for the whole file, no program can see a hole.
+        if self.held != HeldCalls::Accesses {
+            return None;
+        }
+
+        let lock = KernelLock::unpinned(&self.model_dir).inspect_err(|error| {
+            tracing::warn!(
+                event = "hole_searches_unguarded",
+                error = error_chain(error),
+                "a program that skips the holes of an incomplete file can copy zeros"
+            );
+        });
         lock.ok()
     }
 
@@ -240,7 +257,7 @@ impl FileLock {
         state.openable_early.remove(&file.inode());
         if let Some(lock) = &state.lock
             && state.files.contains(&file.inode())
-            && let Err(error) = lock.add_readable(file.fd())
+            && let Err(error) = lock.allow_reads(file.fd())
         {
             log_failure(&error, file);
         }
@@ -345,8 +362,8 @@ fn log_failure(error: &LockError, file: &File) {
 
 /// A file in the form that the gate takes.
 ///
-/// On older kernels, the kernel lock refuses reads or mappings until all of the file's bytes have arrived. This wrapper
-/// lifts that refusal just before the gate lets a reader continue.
+/// Until all of the file's bytes have arrived, the kernel lock refuses searches for holes, and on older kernels reads or
+/// mappings. This wrapper lifts that refusal just before the gate lets a reader continue.
 struct LockedFile {
     file: Arc<File>,
     lock: Arc<FileLock>,
@@ -379,8 +396,8 @@ impl GatedFile for LockedFile {
         // waits for, that reader waits for an unbounded range.
         let is_whole = range.start() == 0 && range.end() >= self.file.size();
         // If the whole file has arrived, the gate is about to let a held open(2) continue. So the kernel lock must stop
-        // refusing reads of this file first. That is not needed if the gate holds each access instead of the opens.
-        if covers && is_whole && self.lock.held != HeldCalls::Accesses {
+        // refusing reads of this file and searches for its holes first.
+        if covers && is_whole {
             self.lock.allow_reads(&self.file);
         }
         covers

@@ -1,5 +1,5 @@
-//! Tests of the eBPF lock that fails readers of unguarded incomplete files. Some kernels refuse it, as the one in which the
-//! tests run may; loads work without it then. `cargo xtask vm` has kernels that accept it, and checks what it does there.
+//! Tests how an agent reports the eBPF lock that stops readers of unguarded incomplete files, and that loads work without
+//! it. The folder `kernel` checks what the lock does.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,18 +22,14 @@ const ATTACHED: &str = "kernel_lock_attached";
 const MISSING: &str = "kernel_lock_missing";
 /// Where the locks are, if the kernel supports them.
 const LOCKS: &str = "/sys/fs/bpf";
-/// Ends of the errors of a kernel that forbids programs at its functions, or cannot run them. A program that the verifier
-/// rejects, or that does not answer, is a fault of the agent.
-const REFUSALS: [&str; 3] = [
-    "the kernel refuses the program lock_release: Operation not permitted (os error 1)",
-    "CONFIG_DYNAMIC_FTRACE_WITH_DIRECT_CALLS",
-    "(kernel_lockdown(7))",
-];
+/// End of the error of a kernel that forbids all programs of a lock. A program that the verifier rejects, or that does not
+/// answer, is a fault of the agent.
+const LOCKDOWN: &str = "(kernel_lockdown(7))";
 
 #[test]
 fn agent_has_a_lock_unless_the_kernel_refuses_all_such_programs_slow() -> anyhow::Result<()> {
     let missing = load_with("bpf")?;
-    let is_refusal = |error: &String| REFUSALS.iter().any(|refusal| error.ends_with(refusal));
+    let is_refusal = |error: &String| error.ends_with(LOCKDOWN);
     ensure!(missing.as_ref().is_none_or(is_refusal), "the kernel is not why there is no lock: {missing:?}");
     Ok(())
 }

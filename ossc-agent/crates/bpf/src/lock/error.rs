@@ -67,6 +67,9 @@ pub enum LockError {
     /// The locks of the machine cannot be examined.
     #[error("cannot examine the locks in /sys/fs/bpf")]
     List(#[source] io::Error),
+    /// The programs cannot be told of the end of the fanotify group.
+    #[error("cannot take an flock on the fanotify group")]
+    Group(#[source] io::Error),
     /// No random id for the lock can be generated.
     #[error("cannot read /dev/urandom")]
     Id(#[source] io::Error),

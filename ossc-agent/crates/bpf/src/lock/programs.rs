@@ -20,7 +20,7 @@ use aya_obj::Object;
 use aya_obj::generated::bpf_insn;
 use ossc_common::Offsets;
 use ossc_sys::bpf::{self, AttachPoint, LoadError};
-use ossc_sys::kernel_lock::PinnedLock;
+use ossc_sys::kernel_lock::{self, PinnedLock};
 
 use super::LockError;
 use super::shared::{self, HeldCalls, Variant};
@@ -81,6 +81,20 @@ const SPLICING_PROGRAMS: [Program; 2] = [
     Program { name: "lock_mapping", at: At::Before("filemap_splice_read") },
     Program { name: "lock_mapping", at: At::Before("shmem_file_splice_read") },
 ];
+/// The programs of [`Hooks::Tracepoints`], in place of [`PROGRAMS`].
+const TRACEPOINT_PROGRAMS: [Program; 2] = [
+    // Notices when a fanotify group is closed.
+    Program { name: "lock_unlocked", at: At::Tracepoint(c"flock_lock_inode") },
+    // Answers the requests of ossc, and kills a process that opens a refused file or searches it for holes.
+    Program { name: "lock_return", at: At::Tracepoint(c"sys_exit") },
+];
+/// Like [`ACCESS_PROGRAMS`], for [`Hooks::Tracepoints`]. A mapping is stopped at its first page fault.
+const TRACEPOINT_ACCESS_PROGRAMS: [Program; 4] = [
+    Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_get_pages") },
+    Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_map_pages") },
+    Program { name: "lock_pages", at: At::Tracepoint(c"mm_filemap_fault") },
+    Program { name: "lock_direct", at: At::Tracepoint(c"iomap_dio_rw_begin") },
+];
 /// The file that lists the active security modules.
 const SECURITY_MODULES: &str = "/sys/kernel/security/lsm";
 /// How many copies to attach of each program that refuses operations, and of the program [`RELEASE`].
@@ -104,6 +118,9 @@ pub(super) enum Hooks {
     SecurityModule,
     /// The programs run before all security modules (`BPF_MODIFY_RETURN`).
     ModifyReturn,
+    /// The programs run only at tracepoints, which kernels accept that forbid the other two ways. They cannot make a
+    /// call fail, and kill its process instead.
+    Tracepoints,
 }
 
 impl Hooks {
@@ -118,6 +135,7 @@ impl Hooks {
         match self {
             Self::SecurityModule => "lsm",
             Self::ModifyReturn => "modify_return",
+            Self::Tracepoints => "tracepoints",
         }
     }
 }
@@ -155,7 +173,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
     let object = relocate(&maps).map_err(LockError::Object)?;
 
     let mut programs = Vec::new();
-    for program in PROGRAMS.iter().chain(additional_programs(variant.held, layout)) {
+    for program in needed_programs(variant.held, hooks, layout) {
         let at = program.attach_point(hooks, layout)?;
         let missing = || LockError::Object(format!("it has no program {}", program.name));
         let compiled = object.programs.get(program.name).ok_or_else(missing)?;
@@ -173,7 +191,7 @@ pub(super) fn load(variant: Variant, hooks: Hooks) -> Result<LoadedPrograms, Loc
             // The kernel never skips a program of the security module.
             AttachPoint::SecurityModule(_) => 1,
             AttachPoint::ModifyReturn(_) => COPIES,
-            _ if program.name == RELEASE => COPIES,
+            _ if program.name == RELEASE || hooks == Hooks::Tracepoints => COPIES,
             _ => FEW_COPIES,
         };
         for _ in 0..copies {
@@ -190,17 +208,29 @@ fn has_needed_offsets(offsets: &Offsets) -> bool {
     let needed = [
         offsets.task_leader,
         offsets.task_started,
-        offsets.task_blocked,
-        offsets.task_handlers,
-        offsets.sigbus_handler,
-        // `first_argument` is not checked, because 0 is a valid offset for it.
+        offsets.call_number,
+        offsets.first_argument,
+        offsets.second_argument,
         offsets.third_argument,
         offsets.file_private,
+        offsets.flock_file,
+        offsets.flock_type,
         offsets.inode_generation,
         offsets.inode_links,
         offsets.super_block_magic,
     ];
     !needed.contains(&0)
+}
+
+/// Returns all programs of a lock.
+fn needed_programs(held: HeldCalls, hooks: Hooks, layout: &btf::Layout) -> Vec<&'static Program> {
+    match (hooks, held) {
+        (Hooks::Tracepoints, HeldCalls::Accesses) => {
+            TRACEPOINT_PROGRAMS.iter().chain(&TRACEPOINT_ACCESS_PROGRAMS).collect()
+        }
+        (Hooks::Tracepoints, _) => TRACEPOINT_PROGRAMS.iter().collect(),
+        _ => PROGRAMS.iter().chain(additional_programs(held, layout)).collect(),
+    }
 }
 
 /// Returns the programs that are needed besides [`PROGRAMS`]. `held` says which calls the fanotify group blocks.
@@ -248,7 +278,8 @@ impl LoadedPrograms {
             bpf::pin(link.as_fd(), &path).map_err(|source| LockError::Pin { path, source })?;
         }
 
-        for name in shared::MAPS {
+        let answers = (self.hooks == Hooks::Tracepoints).then_some(kernel_lock::ANSWERS);
+        for name in shared::MAPS.into_iter().chain(answers) {
             let map = self.object.map(name).and_then(map_data);
             let map = map.ok_or_else(|| LockError::Object(format!("it has no map {name}")))?;
             let path = lock.entry(name);
@@ -333,7 +364,9 @@ mod tests {
     #[test]
     fn the_object_has_each_program() {
         let object = Object::parse(load::OBJECT).unwrap();
-        for program in PROGRAMS.iter().chain(&ACCESS_PROGRAMS).chain(&READING_PROGRAMS) {
+        for program in
+            PROGRAMS.iter().chain(&ACCESS_PROGRAMS).chain(&READING_PROGRAMS).chain(&TRACEPOINT_PROGRAMS)
+        {
             assert!(object.programs.contains_key(program.name), "{}", program.name);
         }
     }

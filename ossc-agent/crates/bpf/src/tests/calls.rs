@@ -105,6 +105,7 @@ for path in sys.argv[1:]:
     f = os.open(path, os.O_RDONLY)
     os.lseek(f, 0, os.SEEK_END)
     os.lseek(f, 0, os.SEEK_HOLE)
+    os.lseek(f, 1, os.SEEK_HOLE)
     fcntl.ioctl(f, 0xc020660b, struct.pack("=QQIIII", 0, 4096, 0, 0, 0, 0))
 ' "$OTHER" "$FILE""#;
     let reader = Reader::spawn_paused(&format!("OTHER={} && {script}", other.path.display()), &gated.path);

@@ -1,16 +1,11 @@
 //! Tests of programs that copy or archive a file, and search it for holes.
 
-use std::process::Stdio;
-
 use anyhow::ensure;
-use e2e::process::Process;
-use e2e::python;
-use e2e::scratch::FileSystem;
-use nix::sys::signal::Signal;
-
 use e2e::agent::PROBES_ATTACHED;
+use e2e::scratch::FileSystem;
 
-use super::{StalledLoad, TIMEOUT};
+use super::StalledLoad;
+use crate::readers::engine::Engine;
 
 /// Runs a shell command that copies `$1` to `$2/out` during the load, and verifies the copy.
 fn check_copy_program(file_system: FileSystem, line: &str) -> anyhow::Result<()> {
@@ -60,19 +55,19 @@ fn reflink_copies_have_correct_bytes() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A program that the agent does not know sees the holes, and the log names it.
+/// A program that the agent does not know is killed, and the log says why.
 #[test]
-fn seek_hole_sees_holes_and_is_logged() -> anyhow::Result<()> {
+fn a_search_for_holes_is_fatal_and_logged() -> anyhow::Result<()> {
     let scene = StalledLoad::on(FileSystem::Ext4)?;
     scene.agent.wait_for(PROBES_ATTACHED)?;
     let path = scene.file()?.path().to_owned();
-    let seek = "import os,sys; print(os.lseek(os.open(sys.argv[1],0),0,os.SEEK_HOLE)); os.system('read x')";
-    let mut program = python::reader()?;
-    let mut program = Process::spawn(program.args(["-c", seek]).arg(&path).stdin(Stdio::piped()))?;
+    let mut program = Engine::start(&path)?;
+
+    program.send("os.lseek(os.open(path, 0), 0, os.SEEK_DATA)")?;
+
     let event = scene.agent.wait_for("hole_search_detected")?;
     ensure!(event.str_field("program") == "python3", "{}", event.line());
     ensure!(Some(event.str_field("file")) == path.to_str(), "{}", event.line());
-    program.signal(Signal::SIGKILL)?;
-    program.wait(TIMEOUT)?;
+    program.expect_killed()?;
     scene.complete()
 }
