@@ -37,7 +37,6 @@ struct Start {
     command: &'static str,
     can_preload: bool,
     source: &'static str,
-    user: &'static str,
     place: &'static str,
 }
 
@@ -46,17 +45,15 @@ impl Start {
         let mut starts = Vec::new();
         for (command, can_preload) in COMMANDS {
             for source in ["a bucket", "a hub", "compressed layers"] {
-                for user in ["root", "not root"] {
-                    for place in ["disk", "memory", "no room"] {
-                        starts.push(Self { command, can_preload, source, user, place });
-                    }
+                for place in ["disk", "memory", "a tmpfs", "no room"] {
+                    starts.push(Self { command, can_preload, source, place });
                 }
             }
         }
 
-        // A name is always a hub's. Connector mode asks for memory, and uses no privileges even for root.
+        // A name is always a hub's. Connector mode asks for memory, and has no agent.
         starts.retain(|start| !start.names_hub_model() || start.source == "a hub");
-        starts.retain(|start| !start.is_connector() || start.place != "disk" && start.user == "not root");
+        starts.retain(|start| !start.is_connector() || ["memory", "no room"].contains(&start.place));
         starts
     }
 
@@ -70,15 +67,15 @@ impl Start {
 
     /// The last two columns of the first row that matches: when the program starts, and where its files are.
     fn row(self) -> (&'static str, &'static str) {
-        let rows = MANUAL.lines().skip_while(|line| *line != "|---|---|---|---|---|---|").skip(1);
+        let rows = MANUAL.lines().skip_while(|line| *line != "|---|---|---|---|---|").skip(1);
         for row in rows.take_while(|line| line.starts_with('|')) {
             let columns: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
-            let words = [self.command, self.source, self.user, self.place];
+            let words = [self.command, self.source, self.place];
             let matches =
                 |(column, word): (&&str, &str)| *column == "any" || column.split(", ").any(|it| it == word);
 
             if columns.iter().zip(words).all(matches) {
-                return (columns[4], columns[5]);
+                return (columns[3], columns[4]);
             }
         }
         panic!("the manual has no row for {self:?}");
@@ -86,8 +83,8 @@ impl Start {
 
     fn facts(self) -> (Facts, PlanFacts) {
         let facts = Facts {
-            privileges: if self.user == "root" { Privileges::Own } else { Privileges::None },
-            needs_more_than_locks: self.place == "memory",
+            privileges: if self.place == "a tmpfs" { Privileges::Own } else { Privileges::None },
+            needs_more_than_locks: ["memory", "a tmpfs"].contains(&self.place),
             client: if self.names_hub_model() { HubClient::Locking } else { HubClient::None },
             can_preload: self.can_preload,
             is_first_load: true,
@@ -110,7 +107,7 @@ fn the_first_way_is_the_one_in_the_manual() {
 
         // An agent unpacks layers before it starts the program.
         let starts_at_once = matches!(way, Library | Locks) || way == Agent && !plan.has_only_layers;
-        let is_in_memory = way == Library && plan.fills_memory || way == Agent && start.place == "memory";
+        let is_in_memory = way == Library && plan.fills_memory || way == Agent;
 
         let (when, files) = start.row();
         assert_eq!(is_in_memory, files.starts_with("in memory"), "{start:?}: {way:?}");
