@@ -11,7 +11,10 @@
 //! `CAP_KILL`.
 
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hasher};
 use std::sync::Arc;
+
+use nix::sys::uio::pread;
 
 use super::gated_file::GatedFile;
 use ossc_base::{BlockIndex, ByteRange};
@@ -30,31 +33,77 @@ pub(super) enum Discarded {
     Wrong,
 }
 
-/// The blocks of one file that one process has read, each with the CRC that it had then.
-///
-/// The CRC is `None` if the process may have seen more than one content of the block.
+/// What one process has read of one file.
 #[derive(Default)]
-struct SeenBlocks(HashMap<BlockIndex, Option<u64>>);
+struct SeenBlocks {
+    /// The CRC that each block had then. It is `None` if the process has seen more than one content of the block.
+    blocks: HashMap<BlockIndex, Option<u64>>,
+    /// Reads of blocks that had no CRC yet, because a slow source sends a reader's own bytes first.
+    parts: Vec<SeenPart>,
+}
+
+/// Bytes of one block, which a process has read before the rest of the block arrived.
+struct SeenPart {
+    block: BlockIndex,
+    range: ByteRange,
+    hash: u64,
+}
 
 impl SeenBlocks {
     fn add(&mut self, file: &dyn GatedFile, range: ByteRange) {
         for block in file.layout().blocks_of(range).map(BlockIndex) {
-            let crc = file.block_crc64(block);
-            let seen = self.0.entry(block).or_insert(crc);
-            if *seen != crc {
-                *seen = None;
+            if let Some(crc) = file.block_crc64(block) {
+                self.add_block(block, Some(crc));
+                continue;
+            }
+
+            let whole = file.layout().range_of(block);
+            let range = ByteRange::new(range.start().max(whole.start()), range.end().min(whole.end()));
+            if let Some(hash) = hash_of(file, range) {
+                self.parts.push(SeenPart { block, range, hash });
             }
         }
     }
 
+    fn add_block(&mut self, block: BlockIndex, crc: Option<u64>) {
+        let seen = self.blocks.entry(block).or_insert(crc);
+        if *seen != crc {
+            *seen = None;
+        }
+    }
+
+    /// Replaces each part by its block, if that has arrived by now.
+    fn resolve_parts(&mut self, file: &dyn GatedFile) {
+        for part in std::mem::take(&mut self.parts) {
+            let Some(crc) = file.block_crc64(part.block) else {
+                self.parts.push(part);
+                continue;
+            };
+            let is_unchanged = hash_of(file, part.range).is_none_or(|hash| hash == part.hash);
+            self.add_block(part.block, is_unchanged.then_some(crc));
+        }
+    }
+
     /// A block of which the process has seen other bytes than those of the file.
-    fn wrong_block(&self, file: &dyn GatedFile, discarded: Discarded) -> Option<BlockIndex> {
+    fn wrong_block(&mut self, file: &dyn GatedFile, discarded: Discarded) -> Option<BlockIndex> {
+        self.resolve_parts(file);
+
         let is_wrong = |block, seen| match file.block_crc64(block) {
             Some(crc) => seen != Some(crc),
             None => discarded == Discarded::Wrong,
         };
-        self.0.iter().find(|(block, seen)| is_wrong(**block, **seen)).map(|(block, _)| *block)
+        self.blocks.iter().find(|(block, seen)| is_wrong(**block, **seen)).map(|(block, _)| *block)
     }
+}
+
+/// A hash of the bytes that the file has in `range`. `None` if they cannot be read.
+fn hash_of(file: &dyn GatedFile, range: ByteRange) -> Option<u64> {
+    let mut bytes = vec![0; usize::try_from(range.len()).ok()?];
+    let length = pread(file.fd(), &mut bytes, i64::try_from(range.start()).ok()?).ok()?;
+
+    let mut hasher = DefaultHasher::new();
+    hasher.write(&bytes);
+    (length == bytes.len()).then(|| hasher.finish())
 }
 
 /// The readers of one unverified file.
@@ -104,9 +153,11 @@ impl EarlyReads {
     }
 
     /// Whether the process has read bytes of this file that have been replaced since.
-    pub(super) fn is_misled(&self, process: ProcessIdentity, inode: Inode) -> bool {
-        let Some(FileReaders { file, readers }) = self.files.get(&inode) else { return false };
-        readers.get(&process).is_some_and(|seen| seen.wrong_block(&**file, Discarded::Undecided).is_some())
+    pub(super) fn is_misled(&mut self, process: ProcessIdentity, inode: Inode) -> bool {
+        let Some(FileReaders { file, readers }) = self.files.get_mut(&inode) else { return false };
+        readers
+            .get_mut(&process)
+            .is_some_and(|seen| seen.wrong_block(&**file, Discarded::Undecided).is_some())
     }
 
     /// Kills the misled readers of all files.
@@ -147,5 +198,31 @@ fn kill(process: ProcessIdentity, file: &dyn GatedFile, block: BlockIndex) {
             "a process has read bytes that then failed the file's checksum, and cannot be killed; hint: discard its \
              results, and start it again"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use super::*;
+    use crate::tests::fixture::{BLOCK, TestFile, bytes_of};
+
+    #[test]
+    fn a_part_of_a_block_is_wrong_only_if_the_block_arrives_with_other_bytes() {
+        let part = ByteRange::at(BLOCK + 100, 50);
+        for (early_bytes, expected) in [(bytes_of(part), None), (vec![2; 50], Some(BlockIndex(1)))] {
+            let folder = tempfile::tempdir().unwrap();
+            let file = TestFile::create(folder.path().join("model"), false).unwrap();
+            let writer = std::fs::File::options().write(true).open(file.path()).unwrap();
+            writer.write_all_at(&early_bytes, part.start()).unwrap();
+            let mut seen = SeenBlocks::default();
+
+            seen.add(&file, part);
+            assert_eq!(seen.wrong_block(&file, Discarded::Wrong), None);
+
+            file.fill(part);
+            assert_eq!(seen.wrong_block(&file, Discarded::Wrong), expected);
+        }
     }
 }

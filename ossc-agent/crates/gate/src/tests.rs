@@ -1,7 +1,7 @@
 //! Tests of the gate with the running kernel and real readers. They need root, a disk file system at /var/tmp that
 //! accepts pre-content marks, and a tmpfs at /dev/shm.
 
-mod fixture;
+pub(crate) mod fixture;
 
 use std::fs;
 use std::os::fd::AsFd;

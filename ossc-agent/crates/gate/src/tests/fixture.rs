@@ -30,7 +30,7 @@ pub(super) const DISK: &str = "/var/tmp";
 pub(super) const TMPFS: &str = "/dev/shm";
 /// Blocks of the scratch file; the last one is short.
 pub(super) const BLOCKS: u64 = 20;
-pub(super) const BLOCK: u64 = 2 << 20;
+pub(crate) const BLOCK: u64 = 2 << 20;
 pub(super) const SIZE: u64 = BLOCKS * BLOCK - 1000;
 /// Time limit for each event that a test waits for.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ fn byte_at(offset: u64) -> u8 {
 const PERIOD: u64 = 1 << 20;
 static PATTERN: LazyLock<Vec<u8>> = LazyLock::new(|| (0..PERIOD).map(byte_at).collect());
 
-pub(super) fn bytes_of(range: ByteRange) -> Vec<u8> {
+pub(crate) fn bytes_of(range: ByteRange) -> Vec<u8> {
     let (mut bytes, mut at) = (Vec::new(), range.start());
     while at < range.end() {
         let (start, length) = (at % PERIOD, (PERIOD - at % PERIOD).min(range.end() - at));
@@ -61,7 +61,7 @@ pub(super) fn whole_file() -> ByteRange {
 }
 
 /// A file whose ready map is one word.
-pub(super) struct TestFile {
+pub(crate) struct TestFile {
     file: File,
     path: PathBuf,
     inode: Inode,
@@ -71,7 +71,7 @@ pub(super) struct TestFile {
 }
 
 impl TestFile {
-    fn create(path: PathBuf, preallocate: bool) -> io::Result<Self> {
+    pub(crate) fn create(path: PathBuf, preallocate: bool) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create_new(true).open(&path)?;
         file.set_len(SIZE)?;
         if preallocate {
@@ -84,7 +84,7 @@ impl TestFile {
     }
 
     /// Writes the blocks of `range` and makes them ready.
-    pub(super) fn fill(&self, range: ByteRange) {
+    pub(crate) fn fill(&self, range: ByteRange) {
         for block in self.layout().blocks_of(range) {
             let bytes = self.layout().range_of_blocks(block..block + 1);
             self.file.write_all_at(&bytes_of(bytes), bytes.start()).unwrap();
