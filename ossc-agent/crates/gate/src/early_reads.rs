@@ -146,6 +146,10 @@ impl EarlyReads {
     /// Records that a process is about to read `range`.
     pub(super) fn record(&mut self, process: ProcessIdentity, inode: Inode, range: ByteRange) {
         let Some(FileReaders { file, readers }) = self.files.get_mut(&inode) else { return };
+        if file.is_complete() {
+            return;
+        }
+
         if readers.len() >= MANY_READERS && !readers.contains_key(&process) {
             readers.retain(|process, _| process.exists());
         }

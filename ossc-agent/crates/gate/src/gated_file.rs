@@ -26,6 +26,8 @@ pub trait GatedFile: Send + Sync {
     fn covers(&self, range: ByteRange) -> bool;
     /// The CRC-64 of the bytes that a block has now, or `None` if the block is missing.
     fn block_crc64(&self, block: BlockIndex) -> Option<u64>;
+    /// Whether the file is verified. Such a file is gated before its eviction.
+    fn is_complete(&self) -> bool;
 
     /// Whether the gate blocks individual reads of this file, even in `Mode::Open`.
     ///
@@ -69,5 +71,9 @@ impl GatedFile for ossc_modeldir::File {
 
     fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
         self.block_crc64(block)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_complete()
     }
 }

@@ -407,6 +407,10 @@ impl GatedFile for LockedFile {
         self.file.block_crc64(block)
     }
 
+    fn is_complete(&self) -> bool {
+        self.file.is_complete()
+    }
+
     fn holds_reads(&self) -> bool {
         lock(&self.lock.state).openable_early.contains(&self.file.inode())
     }

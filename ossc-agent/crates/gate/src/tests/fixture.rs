@@ -121,6 +121,9 @@ impl GatedFile for TestFile {
     fn block_crc64(&self, block: BlockIndex) -> Option<u64> {
         self.covers(self.layout().range_of(block)).then_some(0)
     }
+    fn is_complete(&self) -> bool {
+        false
+    }
     fn holds_reads(&self) -> bool {
         self.is_only_read
     }
