@@ -125,10 +125,10 @@ fn opens_wait(agent: &Agent) -> anyhow::Result<bool> {
 }
 
 fn wait_until_held(engine: &mut Engine) -> anyhow::Result<()> {
-    let wait_channel = format!("/proc/{}/wchan", engine.pid());
+    let path = format!("/proc/{}/stack", engine.pid());
     eventually(|| {
-        let function = fs::read_to_string(&wait_channel)?;
-        ensure!(function.starts_with("fanotify"), "the engine waits in {function}");
+        let stack = fs::read_to_string(&path)?;
+        ensure!(stack.contains("fanotify"), "the engine is not held: {stack}");
         Ok(())
     })
 }
