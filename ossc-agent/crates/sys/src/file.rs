@@ -35,7 +35,6 @@ use super::pages::page_size;
 use crate::procfs::fd_path;
 use crate::wait::uninterrupted;
 pub use device::{device_instance, disk_stat_path};
-pub use modes::create_dirs as create_public_dirs;
 use ossc_base::ByteRange;
 pub use write_speed::measure_write_speed;
 
