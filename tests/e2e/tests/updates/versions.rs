@@ -291,7 +291,7 @@ fn lose_power_before_sync(
     start.clone().arg("--exit-when-complete").arg("--fsync").run()?.expect_status(exit::OK)?;
     wait_keeper_exit_of(model_dir)?;
     site.upload(&new);
-    let mut agent = start.spawn()?;
+    let mut agent = start.clone().arg("--no-fsync").spawn()?;
     agent.wait_for(ALL_COMPLETE)?;
     kill_together(&[keepers(model_dir)?, vec![agent.process().pid()?]].concat())?;
     agent.wait()?;
@@ -380,7 +380,7 @@ fn blobs_that_a_power_loss_has_damaged_with_their_records_are_fetched_again() ->
     let start = site.node.agent().env_remove("MODEL_DIR").env("HF_HUB_CACHE", site.node.model_dir());
     let start = start.subcommand("download").arg(site.url()).wrapped_by(e2e::user::SETPRIV);
     site.upload(&files);
-    start.run()?.expect_status(exit::OK)?;
+    start.clone().arg("--no-fsync").run()?.expect_status(exit::OK)?;
     site.lose_power()?;
     // An engine reads its configuration, whose hole the page cache then hides.
     let blobs = std::fs::read_dir(site.node.model_dir().join("models--org--name/blobs"))?.flatten();
@@ -438,7 +438,9 @@ fn a_rollback_hides_new_files_whose_records_are_torn() -> anyhow::Result<()> {
 #[test]
 fn the_next_download_of_a_user_repairs_a_first_one_after_a_power_loss() -> anyhow::Result<()> {
     let old = checkpoint("v1", 2);
-    let site = Site::with_download(&old)?;
+    let mut site = Site::new(Dialect::Oss)?;
+    site.upload(&old);
+    site.download().arg("--no-fsync").run()?.expect_status(exit::OK)?;
     site.lose_power()?;
     site.download().run()?.expect_status(exit::OK)?;
     site.expect(&old)
