@@ -38,8 +38,14 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
             if !is_equal || !is_complete {
                 continue;
             }
-            // Another inode at this name means that the file was replaced after its download.
-            if other.identity_of(name) != Some(record.identity) {
+            // The user may have replaced or edited the file since its download.
+            let Ok(Some(entry)) = other.find(name) else { continue };
+            let is_unchanged = entry.identity() == record.identity
+                && entry.stat.size == record.object.size
+                && record
+                    .completion
+                    .is_some_and(|completion| completion.modified == entry.stat.modified.into());
+            if !is_unchanged {
                 continue;
             }
 
