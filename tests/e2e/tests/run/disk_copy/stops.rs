@@ -111,13 +111,35 @@ fn each_client_of_a_hub_works_alone_after_a_model_in_memory_was_killed_slow() ->
 
 #[test]
 fn the_earlier_commit_serves_in_an_outage_after_an_update_in_memory_was_killed_slow() -> anyhow::Result<()> {
-    let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
-    site.run(&site.start().env_remove("OSSC_IN_MEMORY").arg("--on-disk"))?;
-    site.publish("v2")?;
-    site.kill_during_load(site.start())?;
+    let machine = Machine::with_weights(&[])?;
+    let server = machine.site.origin().server();
+    let publish = |version: &str| {
+        machine.put_object("tiny.gguf", Object::bytes(format!("{version}\n{}", "w".repeat(2 << 20))));
+    };
+    // Like llama.cpp, it moves the branch if it reaches the hub, and reads the snapshot that the branch names.
+    let engine = r#"#!/bin/sh -e
+cd "$FOLDER"
+[ -z "$ONLINE" ] || { cat .ossc-commit >refs/main; echo moved; exec sleep 600; }
+head -n 1 "snapshots/$(cat refs/main)/tiny.gguf"
+"#;
+    machine.install("llama-server", engine)?;
+    let start = machine.run().env("FOLDER", machine.model()).arg("--in-memory");
+    let start = start.command(["llama-server", "-hf", REPOSITORY]);
 
-    site.machine.site.origin().server().set_refusing(true)?;
-    site.expect(&site.run(&site.start())?, "v1", "disk")
+    publish("v1");
+    let download = machine.run().subcommand("download").arg(machine.site.origin().path());
+    download.run()?.expect_status(exit::OK)?;
+
+    publish("v2");
+    let _stall = server.faults().add(Machine::stall("*.gguf"));
+    let mut running = start.clone().env("ONLINE", "1").spawn()?;
+    wait_for_line(&running, "moved")?;
+    machine.kill_all(&mut running)?;
+
+    server.set_refusing(true)?;
+    let ended = start.run()?;
+    ensure!(ended.output.trim() == "v1", "{}\n{}", ended.output, ended.log_text());
+    Ok(())
 }
 
 #[test]
