@@ -97,3 +97,16 @@ impl Release {
         cmd::run_quietly(Command::new("tar").arg("-xf").arg(&archive).current_dir(destination))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_release_has_an_image_of_what_it_stores() {
+        for Release { version, .. } in RELEASES {
+            let image = cmd::root().join(format!("tests/e2e/tests/updates/releases/{version}.ext4.zst"));
+            assert!(image.is_file(), "run `cargo xtask record {version}`");
+        }
+    }
+}
