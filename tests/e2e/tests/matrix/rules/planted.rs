@@ -44,6 +44,10 @@ impl Planted {
             _ => node.hub_cache(),
         };
         fs::create_dir_all(&folder)?;
+        if cell.user == User::Root {
+            // Root follows no link to its private files through a folder of another user.
+            chown(node.models(), Some(0), Some(0))?;
+        }
 
         let follows_users_download =
             cell.entrance == Entrance::Service && cell.history == History::OtherEntrance;
