@@ -247,9 +247,11 @@ fn readers_of_random_ranges_never_see_a_hole_slow() {
         })
         .collect();
     let readers: Vec<_> = ranges.iter().map(|range| fixture.dd(*range)).collect();
-    let GateFixture { file, gate, requests, .. } = fixture;
+    let GateFixture { file, gate, requests, completions, .. } = fixture;
     let file = &*file;
     thread::scope(move |scope| {
+        // The reader of the last blocks also waits until the file is verified.
+        scope.spawn(move || completions.iter().for_each(|reply| reply.send(Ok(()))));
         scope.spawn(move || {
             // The blocks of the requested range arrive one by one, the last one first.
             while let Ok(request) = requests.recv() {
