@@ -18,21 +18,36 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::errno::Errno;
 
-/// Whether the inode has open descriptions besides that of `file`, which must be open for reading and writing.
+use crate::file::FileSystem;
+
+/// The command of fcntl(2) that chooses the signal for a broken lease (include/uapi/asm-generic/fcntl.h).
+const F_SETSIG: libc::c_int = 10;
+
+/// Whether the inode has open descriptions besides that of `file`.
+///
+/// # Errors
+/// If the file belongs to another user, or its file system cannot tell.
 pub fn is_open_elsewhere(file: BorrowedFd<'_>) -> io::Result<bool> {
-    match set_lease(file, libc::F_WRLCK) {
+    // A process that opens the file during the check raises a signal here. Unlike SIGIO, this one is ignored by default.
+    control(file, F_SETSIG, libc::SIGURG)?;
+
+    match control(file, libc::F_SETLEASE, libc::F_WRLCK) {
         Ok(()) => {
-            set_lease(file, libc::F_UNLCK)?;
+            control(file, libc::F_SETLEASE, libc::F_UNLCK)?;
             Ok(false)
+        }
+        // These also refuse a lease that their server has not delegated (`nfs4_add_lease`, `cifs_setlease`).
+        Err(Errno::EAGAIN) if matches!(FileSystem::of(file)?.name(), "nfs" | "smb" | "cifs") => {
+            Err(io::ErrorKind::Unsupported.into())
         }
         Err(Errno::EAGAIN) => Ok(true),
         Err(errno) => Err(errno.into()),
     }
 }
 
-fn set_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<(), Errno> {
+fn control(file: BorrowedFd<'_>, command: libc::c_int, value: libc::c_int) -> Result<(), Errno> {
     // SAFETY: the call takes an open descriptor and two numbers, and touches no memory of ours.
-    Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, kind) })?;
+    Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), command, value) })?;
     Ok(())
 }
 
