@@ -188,6 +188,23 @@ fn the_files_of_the_user_stay_at_their_paths_when_their_version_goes() -> anyhow
 }
 
 #[test]
+fn a_version_stays_while_a_program_that_ossc_has_not_started_reads_it() -> anyhow::Result<()> {
+    let (machine, url) = machine()?;
+    let first = fill(&mut agent(&machine, &["download", &url])?)?;
+    let shard = first.join("model-00001-of-00002.bin");
+    let reader = fs::File::open(&shard)?;
+
+    put(&machine, "model-00001-of-00002.bin", "new");
+    let second = fill(&mut agent(&machine, &["download", &url])?)?;
+    ensure!(second != first && shard.metadata()?.len() == WEIGHT_BYTES, "the reader has lost its version");
+
+    drop(reader);
+    expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?;
+    ensure!(!first.exists() && second.exists(), "the unused version stays");
+    Ok(())
+}
+
+#[test]
 fn a_mode_that_the_user_gives_the_folder_of_a_url_stays() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     let version = fill(&mut agent(&machine, &["download", &url])?)?;
