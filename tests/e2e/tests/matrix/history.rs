@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 
 use super::cell::{Cell, Entrance, History, Place, SourceKind, User};
 use super::entrance::{self, FIRST_SHARD_READ, SERVER_DONE, Start};
-use super::model::{SHARD_BYTES, SHARDS, Version};
+use super::model::{LAST_SHARD, SHARD_BYTES, SHARDS, Version};
 use super::node::{Node, TIME_LIMIT, retry};
 use super::oracle::{Expected, Oracle};
 use super::rules::footprint::Footprint;
@@ -153,11 +153,12 @@ impl Play<'_> {
         self.start_with_upload(&[]).context("after the repair")
     }
 
-    /// Lets the program finish after a file was evicted.
+    /// Lets the program finish after a shard was evicted.
     fn start_with_eviction(&self) -> anyhow::Result<()> {
         let mut start = Start::begin(self.node, self.cell)?;
         let folder = self.serve(&mut start, Version::One)?;
-        start.wait("an eviction", |start| start.log().contains("file_evicted").then_some(()))?;
+        let is_eviction = |line: &str| line.contains("file_evicted") && line.contains(LAST_SHARD);
+        start.wait("an eviction", |start| start.log().lines().any(is_eviction).then_some(()))?;
 
         let report = start.run_worker()?;
         self.oracle

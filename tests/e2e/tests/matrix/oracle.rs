@@ -229,9 +229,9 @@ impl<'a> Oracle<'a> {
             "cache ls has the program's model as incomplete"
         );
 
-        // `download --cache` exits before its program starts.
-        let is_in_use = cell.entrance != Entrance::DownloadCache;
-        ensure!(entry["in_use"] == is_in_use, "cache ls has in_use: {}", entry["in_use"]);
+        // After `download --cache`, only a lease shows the program's mapping, and a user gets none on a file of root.
+        let may_be_unknown = cell.entrance == Entrance::DownloadCache && cell.history == History::Image;
+        ensure!(entry["in_use"] == true || may_be_unknown, "cache ls has the program's model as unused");
         Ok(())
     }
 

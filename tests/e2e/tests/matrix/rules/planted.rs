@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use e2e::user;
 
 use super::{expect_finding, visible_names_below};
-use crate::matrix::cell::{Cell, Entrance, History, SourceKind, User};
+use crate::matrix::cell::{Cell, Entrance, History, Place, SourceKind, User};
 use crate::matrix::model::EDITED_FILE;
 use crate::matrix::node::{Node, TIME_LIMIT, retry};
 
@@ -64,7 +64,9 @@ impl Planted {
             return Ok(());
         }
 
-        if !cell.program.reads_gguf() {
+        // Only the preloaded library finds the files of a snapshot that has no copy on the disk.
+        let is_only_in_memory = cell.entrance == Entrance::RunHub && cell.place == Place::MemoryWithoutRoom;
+        if !cell.program.reads_gguf() && !is_only_in_memory {
             let path = folder.join(EDITED_FILE);
             // The program has not waited for this file.
             let file = retry(TIME_LIMIT, || Ok(File::options().write(true).truncate(true).open(&path)?));
