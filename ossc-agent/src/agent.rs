@@ -53,7 +53,7 @@ pub(crate) use first_line::FirstLine;
 pub use first_line::RUN_TARGET;
 pub use launcher::FromLauncher;
 pub(crate) use launcher::{READY_LINE, RUN_VARIABLES};
-pub use model_dirs::{HideOutcome, hide_incomplete, recorded_model_dirs};
+pub use model_dirs::{HideOutcome, hide_and_link, hide_incomplete, recorded_model_dirs};
 pub use outcome::Outcome;
 pub(crate) use reexec::is_restarted;
 pub use service::ListenFds;

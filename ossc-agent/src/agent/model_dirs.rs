@@ -40,6 +40,15 @@ pub enum HideOutcome {
 ///
 /// Also updates the model link, such as `/run/ossc/models/qwen` for `/models/qwen`. After hiding, that link exists only
 /// if the model is complete.
+pub fn hide_and_link(model_dir: &Path) -> Result<HideOutcome, Error> {
+    let outcome = hide_incomplete(model_dir)?;
+    if outcome == HideOutcome::Hidden && is_complete(model_dir)? {
+        model_link::create(model_dir);
+    }
+    Ok(outcome)
+}
+
+/// Like [`hide_and_link`], but creates no link, which only an agent's model has.
 pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     if !model_dir.join(STATE_DIR).is_dir() {
         return Ok(HideOutcome::NotFound);
@@ -69,16 +78,17 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
     kernel_lock::remove_abandoned(model_dir, &model_dir.join(STATE_DIR))
         .map_err(ossc_sys::Error::context("remove a stale kernel lock"))?;
 
-    // If the list of the model's objects is unreadable, the model counts as incomplete.
-    let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    let is_complete = !objects.is_empty() && missing_files(model_dir, objects)?.is_empty();
-    if is_complete {
-        model_link::create(model_dir);
-    } else {
-        // A link may be left from before the reboot, because `systemctl soft-reboot` keeps /run.
+    // A link may be left from before the reboot, because `systemctl soft-reboot` keeps /run.
+    if !is_complete(model_dir)? {
         model_link::remove(model_dir);
     }
     Ok(HideOutcome::Hidden)
+}
+
+/// A model whose list of objects is unreadable counts as incomplete.
+fn is_complete(model_dir: &Path) -> Result<bool, Error> {
+    let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
+    Ok(!objects.is_empty() && missing_files(model_dir, objects)?.is_empty())
 }
 
 /// Adds a model directory to the list for [`hide_incomplete`]. The entry is synced to the disk when this returns.

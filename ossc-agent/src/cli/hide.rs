@@ -96,7 +96,7 @@ fn last_failure(before: Exit, next: Exit) -> Exit {
 /// Hides the incomplete files of one directory, or prints why nothing was hidden.
 fn hide(model_dir: &Path) -> Exit {
     let path = model_dir.display();
-    match agent::hide_incomplete(model_dir) {
+    match agent::hide_and_link(model_dir) {
         Ok(HideOutcome::Hidden) => {}
         Ok(HideOutcome::Guarded) => {
             print_message(format_args!("{path}: an agent or its keeper holds the readers"))

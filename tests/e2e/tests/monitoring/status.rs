@@ -388,7 +388,7 @@ fn status_exit_code_reports_readiness() -> anyhow::Result<()> {
     let output = watching.child().stdout.take().context("its output")?;
     let mut output = std::io::BufReader::new(output);
     output.read_line(&mut first)?;
-    ensure!(first.contains("\"version\":1"), "{first}");
+    ensure!(first.contains("\"version\":2"), "{first}");
     ensure!(waiting.is_running()?);
     load.resume()?;
     ensure!(waiting.wait(TIMEOUT)?.success() && ready("complete")?.status.success());
