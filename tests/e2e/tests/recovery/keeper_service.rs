@@ -328,13 +328,15 @@ fn an_agent_keeps_its_own_keeper_beside_a_service_of_another_version() -> anyhow
     bind(listener.as_raw_fd(), &UnixAddr::new(&folder.join("keeper.sock"))?)?;
     listen(&listener, Backlog::new(8)?)?;
     let answer = [0x6f73_7363_6b65_6570_u64 + 3, 7, 1, 0].map(u64::to_ne_bytes).concat();
-    let service = std::thread::spawn(move || -> anyhow::Result<()> {
+    let service = std::thread::spawn(move || -> anyhow::Result<_> {
         let agent = accept(&listener)?;
         send(agent.as_raw_fd(), &answer, MsgFlags::empty())?;
-        Ok(())
+        // Closing the connection with the agent's message unread would reset it.
+        Ok(agent)
     });
     let agent = node.agent("120")?;
-    ensure!(service.join().is_ok_and(|outcome| outcome.is_ok()), "no connection to the service");
+    let connection = service.join();
+    ensure!(matches!(connection, Ok(Ok(_))), "no connection to the service");
     let refused = agent.wait_for("keeper_service_unusable")?;
     ensure!(refused.line().contains("\"theirs\":3"), "{}", refused.line());
     finish_load(&node, agent)
