@@ -268,6 +268,13 @@ impl Cell {
         has_twin.then_some(Self { user: User::Ordinary, ..self })
     }
 
+    /// The cell of a start that follows an upload. Its program may read a complete model, which an agent without probes
+    /// does not see. With `--expire-time`, the agent of `run` would then wait for a first reader.
+    pub(super) fn after_upload(self) -> Self {
+        let would_wait = self.is_run() && self.has_agent() && self.history == History::ExpiredFile;
+        if would_wait { Self { history: History::First, ..self } } else { self }
+    }
+
     /// Whether an agent has a tmpfs for the model, and a directory of its own for the copy.
     pub(super) fn has_copy_dir(self) -> bool {
         self.place == Place::CopyDir

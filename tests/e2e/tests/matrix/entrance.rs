@@ -184,7 +184,7 @@ impl<'a> Start<'a> {
                 let entrance = Entrance::RunFolder;
                 Self::begin(self.node, Cell { entrance, place: Place::Disk, history: History::First, ..cell })
             }
-            None => Self::begin(self.node, cell),
+            None => Self::begin(self.node, cell.after_upload()),
         }
     }
 

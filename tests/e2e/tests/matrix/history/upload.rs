@@ -55,7 +55,7 @@ impl Play<'_> {
             self.node.sync()?;
         }
 
-        let mut start = Start::begin(self.node, self.cell)?;
+        let mut start = Start::begin(self.node, self.cell.after_upload())?;
         self.serve(&mut start, Version::Two)?;
         ensure!(start.end()?, "the program has its model, but the start has ended with an error");
 
