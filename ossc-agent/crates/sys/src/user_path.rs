@@ -14,12 +14,13 @@ use std::path::Path;
 
 use nix::unistd::geteuid;
 
+use crate::file::modes;
 use crate::procfs::fd_path;
 
 /// Opens a file for reading.
 ///
 /// A file that another user provides must be a regular file. If a symbolic link of another user redirects the path, the
-/// target must belong to that user or be readable by everybody.
+/// target must belong to that user, be readable by everybody, or [admit](modes::admit_reader) that user.
 pub fn open(path: &Path) -> io::Result<File> {
     let found = File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
     let metadata = found.metadata()?;
@@ -28,6 +29,7 @@ pub fn open(path: &Path) -> io::Result<File> {
     if let Some(user) = user
         && metadata.uid() != user
         && metadata.mode() & libc::S_IROTH == 0
+        && !modes::admits_reader(&found, user)
     {
         let reason = format!("a link of user {user} leads to a private file of another user");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));

@@ -161,22 +161,33 @@ pub fn admit_reader(entry: &File, user: u32) -> io::Result<()> {
     Ok(setxattr(fd_path(entry), ACL_XATTR, &list, XattrFlags::empty())?)
 }
 
+/// Whether [`admit_reader`] has let this user read an entry, and no later change of the mode has undone that.
+#[must_use]
+pub fn admits_reader(entry: &File, user: u32) -> bool {
+    let mask_allows_reading = entry.metadata().is_ok_and(|metadata| metadata.mode() & libc::S_IRGRP != 0);
+    mask_allows_reading && group_rights_beside(entry, user).is_some()
+}
+
 /// Undoes [`admit_reader`]. Any other access control list stays.
 pub fn dismiss_reader(entry: &File, user: u32) -> io::Result<()> {
-    // A longer list does not fit, and is not ours.
-    let mut list = [0; 11 * size_of::<u32>()];
-    let Ok(length) = getxattr(fd_path(entry), ACL_XATTR, &mut list) else { return Ok(()) };
-    let words: Vec<u32> = list.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
-    let [_version, _owner, _, reader, reader_id, group, ..] = words[..] else { return Ok(()) };
-    if length != list.len() || reader != ACL_USER | READ_EXECUTE << 16 || reader_id != user {
-        return Ok(());
-    }
+    let Some(group_rights) = group_rights_beside(entry, user) else { return Ok(()) };
 
     // The mode shows the mask in place of the group's own rights. Closing the entry first keeps that group out.
     let mode = entry.metadata()?.mode();
-    let group_rights = group >> 16 & 0o7;
     set_mode(entry, mode & (!0o070 | group_rights << 3))?;
     Ok(removexattr(fd_path(entry), ACL_XATTR)?)
+}
+
+/// The rights of the entry's group, if the entry has the list that [`admit_reader`] writes for this user.
+fn group_rights_beside(entry: &File, user: u32) -> Option<u32> {
+    // A longer list does not fit, and is not ours.
+    let mut list = [0; 11 * size_of::<u32>()];
+    let length = getxattr(fd_path(entry), ACL_XATTR, &mut list).ok()?;
+    let words: Vec<u32> = list.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect();
+    let [_version, _owner, _, reader, reader_id, group, ..] = words[..] else { return None };
+
+    let is_ours = length == list.len() && reader == ACL_USER | READ_EXECUTE << 16 && reader_id == user;
+    is_ours.then_some(group >> 16 & 0o7)
 }
 
 fn has_acl(entry: &File) -> bool {
@@ -206,6 +217,7 @@ mod tests {
         admit_reader(file.as_file(), READER).unwrap();
         dismiss_reader(file.as_file(), READER + 1).unwrap();
         assert!(can_read(file.path(), READER, READER));
+        assert!(admits_reader(file.as_file(), READER) && !admits_reader(file.as_file(), READER + 1));
         assert!(!can_read(file.path(), READER + 1, owning_group));
 
         dismiss_reader(file.as_file(), READER).unwrap();
