@@ -142,7 +142,7 @@ const USER_ERRORS: &[UserError] = &[
         name: "configuration with a value of the wrong type",
         set_up: |site, start| with_config(site, start, "{\"prefetch\": {\"vcpus\": \"many\"}}"),
         status: exit::USAGE,
-        message_parts: &["config.json", "prefetch.vcpus = 'many'"],
+        message_parts: &["config.json", "prefetch.vcpus", "many"],
     },
     UserError {
         name: "configuration file missing",

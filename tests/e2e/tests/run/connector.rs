@@ -178,11 +178,17 @@ fn a_named_file_that_cannot_be_used_gives_a_warning() -> anyhow::Result<()> {
     std::os::unix::fs::chown(home.join("of-other-user.json"), Some(user::ID + 1), None)?;
     fs::write(home.join("broken.json"), "{")?;
 
-    for name in ["absent.json", "of-other-user.json", "broken.json"] {
+    for name in ["absent.json", "of-other-user.json"] {
         let script = format!("CONNECTOR_CONFIG_PATH=~/{name} {}", reader(&machine, "read"));
         let log = expect_output(&shell(&machine, &script)?, "")?;
         ensure!(log.contains("ignoring CONNECTOR_CONFIG_PATH") && log.contains(name), "{log}");
     }
+
+    // A file with a mistake is not ignored, because it may name a proxy.
+    let output =
+        shell(&machine, &format!("CONNECTOR_CONFIG_PATH=~/broken.json {}", reader(&machine, "read")))?;
+    let log = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(exit::USAGE) && log.contains("broken.json is not valid"), "{log}");
     Ok(())
 }
 
