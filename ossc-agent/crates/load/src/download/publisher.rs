@@ -14,12 +14,14 @@
 use std::sync::Arc;
 
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::time::timeout;
 
 use super::observer::DownloadObserver;
 use crate::destination::Destination;
 use crate::error::Result;
 use crate::handle::Load;
 use crate::medium::Medium;
+use crate::runtime::TICK;
 use crate::update;
 use ossc_modeldir::{File, FileRole, MIN_ANONYMOUS_BYTES, Syncer, is_weights};
 use ossc_spec::LoadSpec;
@@ -221,6 +223,22 @@ impl Publisher {
         // Programs edit, link and move small files, for which a descriptor is no substitute. Their sync is short, so
         // they are released only if they still wait at the next tick.
         self.release(MIN_ANONYMOUS_BYTES, observer);
+        Ok(())
+    }
+
+    /// Publishes the complete files as the disk stores them, until none waits for the disk.
+    pub(super) async fn show_all_synced(
+        &mut self,
+        load: &Load,
+        observer: &mut impl DownloadObserver,
+    ) -> Result<()> {
+        while self.awaits_disk(load) {
+            // A file may also be synced without a report, because the syncer had reported it before it was added.
+            if let Ok(synced) = timeout(TICK, self.next_sync()).await {
+                synced?;
+            }
+            self.show_synced(load, observer)?;
+        }
         Ok(())
     }
 

@@ -129,11 +129,11 @@ impl RunningDownload {
         }
 
         // Complete files get their names even if the download is not complete. If that fails, the next load does it.
-        let stored = self.wait_for_disk(&mut publisher, observer);
         match &result {
-            Ok(true) => drop(stored),
-            Ok(false) => drop(timeout(DRAIN_TIMEOUT, stored).await),
-            Err(_) => drop(stored.await),
+            Ok(true) => {}
+            // The observer has stopped the download already, and would say so again at once.
+            Ok(false) => drop(timeout(DRAIN_TIMEOUT, publisher.show_all_synced(&self.load, observer)).await),
+            Err(_) => drop(self.wait_for_disk(&mut publisher, observer).await),
         }
         drop(publisher);
 
