@@ -238,6 +238,7 @@ fn a_sas_on_the_command_line_reaches_no_process_list_status_or_state() -> anyhow
     );
     let run = AgentCommand::new(&site.path(""))
         .subcommand("run")
+        .arg("--sudo")
         .option("--from", format!("{}?{sas}", address(&site)));
     let agent = e2e::agent::Build::UnderTest.binary()?;
     let run = run.option("--model-dir", site.path("model")).command([

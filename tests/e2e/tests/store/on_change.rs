@@ -76,7 +76,9 @@ pub(crate) fn changed_object_is_reloaded_without_disturbing_other_readers_slow()
 
 #[test]
 fn deleted_object_is_dropped_from_the_load() -> anyhow::Result<()> {
-    let site = site()?;
+    // The files are no series, because a gap in a series is an error.
+    let files = ["a.bin", "b.bin", "c.bin"].map(|name| ModelFile::synthetic(name, SHARD));
+    let site = TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, files.into())?;
     let agent = agent_command(&site).spawn()?;
     agent.wait_for(FILES_VISIBLE)?;
     site.origin().server().delete(&site.origin().files()[2].key());
