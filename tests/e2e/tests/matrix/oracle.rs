@@ -229,9 +229,8 @@ impl<'a> Oracle<'a> {
             "cache ls has the program's model as incomplete"
         );
 
-        // After `download --cache`, only a lease shows the program's mapping, and a user gets none on a file of root.
-        let may_be_unknown = cell.entrance == Entrance::DownloadCache && cell.history == History::Image;
-        ensure!(entry["in_use"] == true || may_be_unknown, "cache ls has the program's model as unused");
+        let is_in_use = entry["in_use"] == true;
+        ensure!(is_in_use || cell.has_unseen_program(), "cache ls has the program's model as unused");
         Ok(())
     }
 
