@@ -3,7 +3,7 @@
 //! A new version of a model must not replace the files that a running program is reading. So each program marks its
 //! model as in use. In turn, a process that wants to load a new version can ask the loaders of the old version to stop.
 //!
-//! Both signals are read locks on single bytes of the *state directory*, which is `.ossc` in the model directory. Other
+//! Both signals are read locks on single bytes of the model directory, which outlasts a takeover of `.ossc`. Other
 //! processes only test for the locks, and never wait for them. The locks are visible across containers. They belong to
 //! an open file description (fcntl(2), `F_OFD_SETLK`), so the kernel releases a lock when the last process with its
 //! descriptor exits.
@@ -15,8 +15,6 @@ use std::path::Path;
 use nix::fcntl::{FcntlArg, fcntl};
 use sha2::{Digest, Sha256};
 
-use super::dir::state_dir;
-
 /// The size of each of the two ranges of lockable bytes.
 ///
 /// The bytes need not exist, because each offset only serves as the name of a lock.
@@ -25,14 +23,16 @@ use super::dir::state_dir;
 /// the second range, the hash of a version selects a byte. A load locks that byte while it waits to replace the
 /// version.
 const RANGE_SIZE: libc::off_t = 1 << 32;
+/// Where the first range begins. The byte before it belongs to [`UsageLock`](crate::UsageLock).
+const FIRST_BYTE: libc::off_t = 1;
 
 /// A lock that lasts until this value is dropped and all duplicates of its descriptor are closed.
 #[derive(Debug)]
 pub struct VersionLock(File);
 
 impl VersionLock {
-    /// Marks the loaded version of the model from `url` as in use. Returns `None` if the state directory is absent, if
-    /// this user has no access to it, or if its file system has no locks.
+    /// Marks the loaded version of the model from `url` as in use. Returns `None` if this user cannot read the
+    /// directory, or if its file system has no locks.
     #[must_use]
     pub fn mark_in_use(model_dir: &Path, url: &str) -> Option<Self> {
         Self::acquire(model_dir, offset_of(url))
@@ -65,7 +65,7 @@ impl VersionLock {
     }
 
     fn acquire(model_dir: &Path, offset: libc::off_t) -> Option<Self> {
-        let directory = state_dir(model_dir).ok()?;
+        let directory = File::open(model_dir).ok()?;
         fcntl(&directory, FcntlArg::F_OFD_SETLK(&range(libc::F_RDLCK, offset, 1))).ok()?;
         Some(Self(directory))
     }
@@ -79,7 +79,7 @@ impl AsFd for VersionLock {
 
 /// Whether any process holds a lock on one of the `length` bytes from `offset`.
 fn is_locked(model_dir: &Path, offset: libc::off_t, length: libc::off_t) -> bool {
-    let Ok(directory) = state_dir(model_dir) else { return false };
+    let Ok(directory) = File::open(model_dir) else { return false };
 
     // Ask whether a write lock would be possible. The kernel overwrites `lock` with a conflicting lock, or sets its
     // type to `F_UNLCK` if there is none.
@@ -97,5 +97,11 @@ fn offset_of(name: &str) -> libc::off_t {
 /// Describes a lock on `length` bytes. `l_whence: 0` is `SEEK_SET`, and `F_OFD_` commands require `l_pid` to be 0.
 #[expect(clippy::cast_possible_truncation, reason = "the types of locks are 0 to 2")]
 fn range(kind: libc::c_int, offset: libc::off_t, length: libc::off_t) -> libc::flock {
-    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: offset, l_len: length, l_pid: 0 }
+    libc::flock {
+        l_type: kind as libc::c_short,
+        l_whence: 0,
+        l_start: FIRST_BYTE + offset,
+        l_len: length,
+        l_pid: 0,
+    }
 }

@@ -269,7 +269,7 @@ impl UsageLock {
     /// file system anyway.
     pub fn acquire(model_dir: impl AsFd) -> Option<Self> {
         let directory = File::from(openat(model_dir, ".", DIRECTORY_FLAGS, Mode::empty()).ok()?);
-        fcntl(&directory, FcntlArg::F_OFD_SETLK(&whole_file(libc::F_RDLCK))).ok()?;
+        fcntl(&directory, FcntlArg::F_OFD_SETLK(&first_byte(libc::F_RDLCK))).ok()?;
         Some(Self { _directory: directory })
     }
 
@@ -277,17 +277,17 @@ impl UsageLock {
     #[must_use]
     pub fn is_held(model_dir: &Path) -> bool {
         // Ask which lock would block a write lock. The kernel sets the type to `F_UNLCK` if there is none.
-        let mut conflict = whole_file(libc::F_WRLCK);
+        let mut conflict = first_byte(libc::F_WRLCK);
         nix::fcntl::open(model_dir, DIRECTORY_FLAGS, Mode::empty())
             .and_then(|directory| fcntl(directory, FcntlArg::F_OFD_GETLK(&mut conflict)))
             .is_ok_and(|_| libc::c_int::from(conflict.l_type) != libc::F_UNLCK)
     }
 }
 
-/// Describes a lock of this kind on a whole file. The length 0 means up to the end of the file.
+/// Describes a lock of this kind on the first byte. The further bytes belong to [`VersionLock`](crate::VersionLock).
 #[expect(clippy::cast_possible_truncation, reason = "the types of locks are 0 to 2")]
-fn whole_file(kind: libc::c_int) -> libc::flock {
-    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
+fn first_byte(kind: libc::c_int) -> libc::flock {
+    libc::flock { l_type: kind as libc::c_short, l_whence: 0, l_start: 0, l_len: 1, l_pid: 0 }
 }
 
 #[cfg(test)]
