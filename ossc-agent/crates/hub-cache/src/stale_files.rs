@@ -214,8 +214,12 @@ pub fn replaceable_files(cache: &HubCache, snapshot: &Path) -> BTreeSet<String> 
 pub(crate) fn keep_edited(cache: &HubCache, missing: &[Object]) -> Result<()> {
     let missing: HashSet<_> = missing.iter().map(|object| &object.name).collect();
     let records = ossc_modeldir::file_records(&cache.model_dir()).unwrap_or_default();
-    let replaced =
-        records.iter().filter(|record| record.is_complete() && missing.contains(&record.object().name));
+    // After an interrupted update, a record may describe the new version instead of the file in the snapshot.
+    let unedited = LoadedFiles::read(cache).present();
+    let replaced = records.iter().filter(|record| {
+        let name = &record.object().name;
+        record.is_complete() && missing.contains(name) && !unedited.contains(name)
+    });
 
     for record in replaced {
         let name = paths::snapshot(cache, &cache.revision).join(&record.object().name);
