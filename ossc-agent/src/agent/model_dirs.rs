@@ -42,7 +42,7 @@ pub enum HideOutcome {
 /// if the model is complete.
 pub fn hide_and_link(model_dir: &Path) -> Result<HideOutcome, Error> {
     let outcome = hide_incomplete(model_dir)?;
-    if outcome == HideOutcome::Hidden && is_complete(model_dir)? {
+    if outcome == HideOutcome::Hidden && is_complete(model_dir) {
         model_link::create(model_dir);
     }
     Ok(outcome)
@@ -79,16 +79,16 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         .map_err(ossc_sys::Error::context("remove a stale kernel lock"))?;
 
     // A link may be left from before the reboot, because `systemctl soft-reboot` keeps /run.
-    if !is_complete(model_dir)? {
+    if !is_complete(model_dir) {
         model_link::remove(model_dir);
     }
     Ok(HideOutcome::Hidden)
 }
 
-/// A model whose list of objects is unreadable counts as incomplete.
-fn is_complete(model_dir: &Path) -> Result<bool, Error> {
+/// A model whose records cannot be read, or are those of two versions, counts as incomplete.
+fn is_complete(model_dir: &Path) -> bool {
     let objects = ossc_modeldir::recorded_objects(model_dir).unwrap_or_default();
-    Ok(!objects.is_empty() && missing_files(model_dir, objects)?.is_empty())
+    !objects.is_empty() && missing_files(model_dir, objects).is_ok_and(|missing| missing.is_empty())
 }
 
 /// Adds a model directory to the list for [`hide_incomplete`]. The entry is synced to the disk when this returns.
