@@ -320,7 +320,7 @@ mod tests {
         };
         let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
         let (mut waiting, mut absent) =
-            (LoadCommand::new(&with, None, false, 0), LoadCommand::new(&without, None, false, 0));
+            (LoadCommand::new(&with, None, 0), LoadCommand::new(&without, None, 0));
         let Some(Outcome::CommandExited(status)) = waiting.on_signal(CaughtSignal(Signal::SIGTERM)) else {
             panic!("the load goes on")
         };

@@ -391,7 +391,7 @@ fn an_update_starts_at_once_and_the_old_version_returns_if_it_stops() -> anyhow:
 }
 
 #[test]
-fn an_update_keeps_the_old_files_whole_while_a_program_runs_on_them() -> anyhow::Result<()> {
+fn an_update_in_memory_is_refused_while_a_program_runs_on_the_old_files() -> anyhow::Result<()> {
     for has_ossc in [true, false] {
         let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
         site.run(&site.start())?;
@@ -407,13 +407,8 @@ fn an_update_keeps_the_old_files_whole_while_a_program_runs_on_them() -> anyhow:
         }
 
         site.publish("v2")?;
-        let stall = site.machine.site.origin().server().faults().add(Machine::stall("*1-of*"));
-        let replica = site.start().spawn()?;
-        replica.log().wait_for(FILE_COMPLETE, TIMEOUT, |line| line.name() == FILE_COMPLETE)?;
+        site.start().run()?.expect_status(exit::LOCAL)?;
         site.expect_stored("v1")?;
-
-        stall.remove();
-        site.expect(&replica.wait()?, "v2", "disk")?;
         drop((server, open_shard));
     }
     Ok(())

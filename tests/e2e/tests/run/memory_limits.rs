@@ -42,7 +42,7 @@ fn the_free_memory_and_the_program_decide_for_a_user_and_for_root_slow() -> anyh
     for (limit, device, is_root, setting, status, words) in [
         (340, gpu::H100, false, "", exit::OK, INTO_MEMORY),
         (200, gpu::H100, true, "", exit::OK, INTO_MEMORY),
-        (200, gpu::H100, true, "--on-disk", exit::OK, "wait in the kernel"),
+        (200, gpu::H100, true, "--on-disk", exit::OK, "while the program starts"),
         (200, gpu::H100, false, "CUDA_VISIBLE_DEVICES=", exit::OK, SUGGESTED),
         (200, gpu::H100, false, "SLURM_MEM_PER_NODE=100", exit::OK, SUGGESTED),
         (200, gpu::DGX_SPARK, false, "", exit::OK, SUGGESTED),

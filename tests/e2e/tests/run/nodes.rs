@@ -356,9 +356,9 @@ fn without_a_key_no_port_is_open_and_one_line_says_what_a_key_gains() -> anyhow:
 }
 
 #[test]
-fn root_needs_only_the_key_and_keeps_it_from_the_engine() -> anyhow::Result<()> {
+fn an_agent_needs_only_the_key_and_keeps_it_from_the_engine() -> anyhow::Result<()> {
     let machine = machine()?;
-    let start = node(&machine, 0).wrapped_by(["env"]);
+    let start = node(&machine, 0).arg("--sudo").wrapped_by(["env"]);
     let (first, _) = start_and_read(&machine, &start)?;
     expect_way(&first, "gate")?;
     let (second, sent) = start_and_read(&machine, &node(&machine, 1))?;

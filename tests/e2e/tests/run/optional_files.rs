@@ -1,7 +1,4 @@
 //! Tests of `download --cache --try-all-files`, which Python's functions run.
-//!
-//! Those functions ran `download --cache` in release 0.5.0 and `download --cache --all-files` in 0.6.0, so these two commands make the
-//! caches of those releases.
 
 use std::fs;
 use std::path::PathBuf;
@@ -167,7 +164,7 @@ fn an_unfinished_checkpoint_holds_back_neither_a_first_load_nor_an_update() -> a
 
         for _ in 0..2 {
             let loaded = site.try_all_files("v2")?;
-            loaded.expect_only_model("lists missing shards")?;
+            loaded.expect_all_files()?;
             ensure!(!loaded.log.contains("incomplete_update_skipped"), "{}", loaded.log);
         }
 

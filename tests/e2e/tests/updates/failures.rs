@@ -40,19 +40,22 @@ fn the_old_version_gives_up_its_space_only_if_that_frees_it() -> anyhow::Result<
     site.upload(&old);
     site.download().run()?.expect_status(exit::OK)?;
     site.upload(&new);
-    let expect_refusal = |start: AgentCommand| {
+    let expect_refusal = |start: AgentCommand, words| {
         let ended = start.run()?;
         ended.expect_status(exit::LOCAL)?;
         site.expect(&old)?;
-        ensure!(ended.log_text().contains("which is open in a program"), "{}", ended.log_text());
+        ensure!(ended.log_text().contains(words), "{}", ended.log_text());
         Ok(())
     };
     fs::hard_link(dir.join(SINGLE), dir.join(".ossc/backup"))?;
-    expect_refusal(site.download())?;
+    expect_refusal(site.download(), "which is open in a program")?;
     fs::remove_file(dir.join(".ossc/backup"))?;
     let engine = File::open(dir.join(SINGLE))?;
-    expect_refusal(site.download())?;
-    expect_refusal(site.node.agent().arg("--exit-when-complete"))?;
+    expect_refusal(site.download(), "a running program uses")?;
+    expect_refusal(
+        site.node.agent().arg("--exit-when-complete").arg("--force-update"),
+        "which is open in a program",
+    )?;
     drop(engine);
     site.node.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     site.expect(&new)?;

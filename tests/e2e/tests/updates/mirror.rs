@@ -118,7 +118,6 @@ fn a_stale_index_and_that_of_an_excluded_folder_prove_nothing() -> anyhow::Resul
     let begun = without(&checkpoint("v3", 2), &[&shard(2, 2)]);
     let side = begun.into_iter().map(|(name, text)| (format!("checkpoint-9/{name}"), text));
     site.upload(&new.clone().into_iter().chain(side).collect());
-    expect_error(&site.download(), MISSING, &["checkpoint-9/", "lists missing shards"])?;
     site.download().option("--exclude", "checkpoint-9/*").run()?.expect_status(exit::OK)?;
     site.expect(&new)
 }

@@ -234,7 +234,8 @@ fn a_shard_that_is_still_written_replaces_no_copy() -> anyhow::Result<()> {
     let whole = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), b"1234"].concat();
     for length in [0, 20, whole.len() - 1] {
         fs::write(share.join(shard(2, 2)), &whole[..length])?;
-        expect_error(&site.download(), MISSING, &[&shard(2, 2), "shorter than its header"])?;
+        let proof = if length == 0 { "lists missing shards" } else { "shorter than its header" };
+        expect_error(&site.download(), MISSING, &[&shard(2, 2), proof])?;
         site.expect(&files)?;
     }
     fs::write(share.join(shard(2, 2)), &whole)?;
