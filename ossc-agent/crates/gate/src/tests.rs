@@ -18,7 +18,6 @@ use self::fixture::{
 use super::{GatedFile, Mode, RangeAccuracy, probe};
 use ossc_base::{AccessKind, ByteRange};
 #[cfg(debug_assertions)]
-use ossc_sys::fanotify::Group;
 
 const EXACT: Mode = Mode::PreContent { ranges: RangeAccuracy::Exact };
 const EIO: &str = "Input/output error";

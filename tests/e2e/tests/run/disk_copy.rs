@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, FILE_COMPLETE, TIMEOUT, exit};
+use e2e::agent::{Agent, AgentCommand, AgentOutput, Build, TIMEOUT, exit};
 use e2e::io_cgroup::IoCgroup;
 use e2e::origin::{PREFIX, REPOSITORY, from_store};
 use e2e::page_cache::drop_cache;

@@ -303,7 +303,9 @@ fn expect_wait(
 /// A machine with weights in a bucket, and root's `run` of a program that maps them.
 fn bucket() -> anyhow::Result<(Machine, AgentCommand)> {
     let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
-    let run = machine.run_with_agent().env("WEIGHTS", machine.site.model_dir().join(SHARDS[0]));
+    // The other shard is not needed.
+    let run =
+        machine.run_as_root().arg("--force-update").env("WEIGHTS", machine.site.model_dir().join(SHARDS[0]));
     Ok((machine, run.env("STEPS", "announce touch")))
 }
 
@@ -312,10 +314,10 @@ fn a_wait_at_the_gate_is_time_waiting_for_the_model_slow() -> anyhow::Result<()>
     let (machine, run) = bucket()?;
     let folder = machine.site.model_dir().display().to_string();
     fs::remove_dir(&folder)?;
-    expect_wait(&machine, run, "gate", &["--path", &folder, "--"], "touch")?;
+    expect_wait(&machine, run.arg("--sudo"), "gate", &["--path", &folder, "--"], "touch")?;
     // In memory, open(2) waits.
     let (machine, run) = bucket()?;
-    let traced = expect_wait(&machine, run.arg("--in-memory"), "gate", &[], "touch")?;
+    let traced = expect_wait(&machine, run.arg("--sudo").arg("--in-memory"), "gate", &[], "touch")?;
     traced.expect(
         "held",
         number(&traced.record("file_summary")["stalled_ns"]),
@@ -336,8 +338,7 @@ fn a_wait_in_the_library_is_time_waiting_for_the_model_slow() -> anyhow::Result<
 #[test]
 fn a_wait_at_a_hubs_lock_is_time_waiting_for_the_model_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
-    let run =
-        machine.run_with_agent().env("WEIGHTS", SHARDS[0]).env("STEPS", "client announce download touch");
+    let run = machine.run_as_root().env("WEIGHTS", SHARDS[0]).env("STEPS", "client announce download touch");
     expect_wait(&machine, run, "locks", &user::SETPRIV, "download").map(drop)
 }
 
@@ -345,7 +346,7 @@ fn a_wait_at_a_hubs_lock_is_time_waiting_for_the_model_slow() -> anyhow::Result<
 fn a_browser_shows_the_start_slow() -> anyhow::Result<()> {
     let (machine, run) = bucket()?;
     let page = machine.site.scratch_dir().join("start.html").display().to_string();
-    hold_weights(&machine, run, "gate", &["--format", "html", "--output", &page])?;
+    hold_weights(&machine, run.arg("--sudo"), "gate", &["--format", "html", "--output", &page])?;
 
     // The page draws its plots in an animation frame. Frames follow real time, so a busy browser may dump the page
     // before the first one. Timers follow the browser's virtual time, for which it waits.

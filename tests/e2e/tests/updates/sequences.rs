@@ -353,8 +353,7 @@ impl Sequence<'_> {
         self.history.push(format!("{way:?}, {event:?}: {}", describe(&first)));
         self.publish(step, &first)?;
         let loses_power = matches!(event, Event::PowerLossDuring | Event::PowerLossAfter);
-        // A gate lets programs read before the source is listed again.
-        let paused = (loses_power || event == Event::Overwrite && way.has_gate()).then(|| engine.pause());
+        let paused = (loses_power || !self.is_forced(event)).then(|| engine.pause());
         if loses_power {
             nix::unistd::syncfs(File::open(self.site.node.disk().path())?)?;
         }
@@ -462,6 +461,14 @@ impl Sequence<'_> {
         engine.check()
     }
 
+    /// Whether the engine reads during this step's load, which must then be forced: it would replace no file that is
+    /// open. In the other steps, the engine rests and the load makes its checks.
+    fn is_forced(&self, event: Event) -> bool {
+        let needs_checks =
+            matches!(event, Event::BegunUpload | Event::HalfUpload | Event::Overwrite | Event::MovingLink);
+        !needs_checks && self.history.len().is_multiple_of(2)
+    }
+
     /// Returns how each process has ended.
     fn load(
         &mut self,
@@ -480,6 +487,8 @@ impl Sequence<'_> {
         }
         let (url, delay) = (self.url(), self.random.below(MAX_DELAY_MS) as u64);
         let starts = [self.command(way, &url), self.command(way, &url)];
+        let starts =
+            starts.map(|start| if self.is_forced(event) { start.arg(super::UNCHECKED) } else { start });
         let parts = self.layout.parts(self.weights.len());
         let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
         let faults = self.site.node.origin().server().faults();
