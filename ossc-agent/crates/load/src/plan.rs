@@ -441,8 +441,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Fails if the listed files are provably not a whole model, or would replace files that a program uses.
-    async fn check_update(&self, mut candidate: Candidate) -> Result<Candidate> {
-        let Candidate { listing, destination, .. } = &mut candidate;
+    async fn check_update(&self, candidate: Candidate) -> Result<Candidate> {
+        let Candidate { listing, destination, .. } = &candidate;
         // `shared_dir` is the destination if other models may be in it too. That cannot happen in the user's cache,
         // which gives each URL a directory of its own.
         let shared_dir = match self.purpose {
@@ -467,10 +467,6 @@ impl<'a> Planner<'a> {
             return Ok(candidate);
         };
 
-        // Take the excluded files in subfolders, such as `original`, out of the listing during the check. The check
-        // would count them as present, but the engine cannot use weights in a subfolder as its model.
-        let side_files: Vec<_> =
-            listing.excluded.extract_if(.., |object| object.name.contains('/')).collect();
         let replaced = cache.replaced();
         if replaced.is_empty() {
             update::check_first(self.spec, &self.client, listing).await?;
@@ -478,7 +474,6 @@ impl<'a> Planner<'a> {
         for earlier in replaced {
             update::check(self.spec, &Destination::Directory(earlier), &self.client, listing, loader).await?;
         }
-        listing.excluded.extend(side_files);
         Ok(candidate)
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use self::rules::{Update, is_any_index, is_readable_index};
+use self::rules::{ModelDepth, Update, is_any_index, is_readable_index};
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, MAX_PARALLEL_REQUESTS};
@@ -106,7 +106,7 @@ impl Comparison {
         // changes: a retrained file normally keeps its size.
         let has_directory_source = spec.sources.iter().any(|source| source.path().is_some());
         let replaces_weights = self.update.has_weights() && self.update.is_replacement();
-        let model = self.update.model_depth();
+        let model = ModelDepth::of(&self.update.listed);
         let is_suspect = |object: &&Object| {
             let is_resized = replaces_weights && self.update.loaded.get(&object.name) != Some(&object.size);
             model.contains(&object.name) && (has_directory_source || is_resized)
@@ -123,7 +123,7 @@ impl Comparison {
     /// An index file names the shards of a model, so it reveals a missing shard. A weights file with the size of a Git
     /// LFS pointer may be such a pointer instead of real weights.
     async fn read_contents(&mut self, client: &Client, listing: &Listing, model_dir: &Path) -> Result<()> {
-        let model = self.update.model_depth();
+        let model = ModelDepth::of(&self.update.listed);
         let is_needed = |object: &&Object| {
             if is_any_index(&object.name) {
                 // If the URLs name single objects, the listing is not expected to contain the index's shards.
@@ -228,6 +228,7 @@ pub(crate) async fn check(
     if listing.hub.is_some() && !replaces_commit(spec, listing) {
         comparison.update.loaded.clear();
     }
+    comparison.update.is_for_engine = loader == Loader::Beside;
     comparison.check_whole(spec, client, listing, model_dir).await?;
 
     // The remaining checks concern only a replacement of files in a plain directory.

@@ -16,7 +16,7 @@ use e2e::{page_cache, python};
 use oss_server::Config;
 use serde_json::Value;
 
-use super::machine::{Machine, SHARDS, WEIGHT_BYTES};
+use super::machine::{Machine, WEIGHT_BYTES};
 use super::trace_sudo::{Home, MAY_USE_SUDO};
 
 const ENGINE: &str = include_str!("trace_causes.py");
@@ -434,7 +434,8 @@ fn a_user_whose_run_downloads_first_waits_for_the_model_slow() -> anyhow::Result
 
 /// Delays a `run` that downloads before it starts its program. `wrapper` traces that `run` into the file `json`.
 fn trace_slow_download(wrapper: &[&str], json: &str) -> anyhow::Result<Explained> {
-    let machine = Machine::new(Config::default(), vec![ModelFile::synthetic(SHARDS[0], WEIGHT_BYTES)])?;
+    let machine =
+        Machine::new(Config::default(), vec![ModelFile::synthetic("model.safetensors", WEIGHT_BYTES)])?;
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.safetensors"));
 
     let run = machine.run_as_root().wrapped_by(wrapper.to_vec());

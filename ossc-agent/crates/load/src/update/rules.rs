@@ -46,6 +46,16 @@ type Sizes = BTreeMap<String, u64>;
 pub(super) struct ModelDepth(usize);
 
 impl ModelDepth {
+    /// Finds the model among these files.
+    pub(super) fn of(files: &Sizes) -> Self {
+        let parts = files.iter().filter(|(name, size)| is_weights(name, **size) || is_any_index(name));
+        let top = parts.map(|(name, _)| depth_of(name)).min().unwrap_or(0);
+
+        let is_pipeline =
+            files.keys().any(|name| split_folder(name).1 == PIPELINE_INDEX && depth_of(name) == top);
+        Self(top + usize::from(is_pipeline))
+    }
+
     /// Whether this file is a part of the model.
     pub(super) fn contains(self, name: &str) -> bool {
         depth_of(name) <= self.0
@@ -77,6 +87,8 @@ pub(super) struct Update {
     /// Whether each source URL names a single file instead of a folder. The listing then omits the other shards in that
     /// folder, so their absence proves nothing.
     pub(super) names_objects: bool,
+    /// Whether an engine gets the folder as its model, so that weights below the loaded ones cannot replace them.
+    pub(super) is_for_engine: bool,
 }
 
 impl Update {
@@ -103,16 +115,6 @@ impl Update {
     /// The sizes of the loaded files that are removed or replaced.
     pub(super) fn replaced_sizes(&self) -> impl Iterator<Item = u64> {
         self.replaced().map(|(_, size)| *size)
-    }
-
-    /// Finds the model among the listed files.
-    pub(super) fn model_depth(&self) -> ModelDepth {
-        let parts = self.listed.iter().filter(|(name, size)| is_weights(name, **size) || is_any_index(name));
-        let top = parts.map(|(name, _)| depth_of(name)).min().unwrap_or(0);
-
-        let is_pipeline =
-            self.listed.keys().any(|name| split_folder(name).1 == PIPELINE_INDEX && depth_of(name) == top);
-        ModelDepth(top + usize::from(is_pipeline))
     }
 
     /// The listed indexes that cannot be parsed.
@@ -185,7 +187,7 @@ impl Update {
             return None;
         }
 
-        let model = self.model_depth();
+        let model = ModelDepth::of(&self.listed);
         let has_excluded_index =
             |name: &str| self.excluded.contains_key(&format!("{}.index.json", unsharded_name(name)));
         let shards = self.listed.keys().filter(|name| model.contains(name) && !has_excluded_index(name));
@@ -211,7 +213,10 @@ impl Update {
             let is_ruled_out = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
             self.fetched.contains(name) && may_be_weights(name, *size) && !is_ruled_out
         };
-        if any_weights(&self.listed) || any_weights(&self.excluded) || self.listed.iter().any(may_be_model) {
+        let loaded_model = ModelDepth::of(&self.loaded);
+        let is_in_reach = |(name, _): &(&String, &u64)| !self.is_for_engine || loaded_model.contains(name);
+        let mut offered = self.listed.iter().chain(&self.excluded).filter(is_in_reach);
+        if offered.any(|(name, size)| is_weights(name, *size) || may_be_model((name, size))) {
             return None;
         }
 
