@@ -1,8 +1,8 @@
 //! A single access to a model file by a reader, such as an inference engine.
 //!
 //! ossc records the order in which a program reads a model, so that the next download can follow that order. It sees
-//! accesses in two ways: through the *gate*, a fanotify listener, and through *probes*, which are eBPF programs. Both
-//! produce this type. The type is defined in this base crate, so that neither has to depend on the recording code.
+//! accesses in two ways: through the gate and through the probes. Both produce this type. The type is defined in this
+//! base crate, so that neither has to depend on the recording code.
 
 use super::{ByteRange, FileId};
 

@@ -1,7 +1,7 @@
 //! Value types and small helpers that the other crates share.
 //!
-//! A model consists of *objects*, which are files in a remote store. ossc divides each object into *blocks*, and
-//! downloads the blocks in order of priority. All arithmetic between byte offsets and blocks is in this crate.
+//! ossc divides each [object](crate::Object) of a model into [blocks](crate::Layout), and downloads the blocks in
+//! order of priority. All arithmetic between byte offsets and blocks is in this crate.
 //!
 //! Nothing here does I/O, reads a clock or uses tokio.
 

@@ -1,8 +1,7 @@
 //! Describes one file of a model, as the model's store lists it.
 //!
-//! A *store* is a bucket service such as Alibaba Cloud OSS or S3, a model hub, or a container registry. Its files are
-//! called *objects*. The crate `origin` lists the objects, `modeldir` creates a local file for each, and `fetch`
-//! downloads their bytes in fixed-size *blocks*.
+//! An *object* is a file in a store, whether that is a bucket, a hub or a registry. The crate `origin` lists the
+//! objects, `modeldir` creates a local file for each, and `fetch` downloads their bytes in [blocks](crate::Layout).
 
 use std::fmt;
 use std::time::SystemTime;

@@ -1,7 +1,7 @@
 //! The priority of a block, which depends on why the block is fetched.
 //!
-//! A model's files are downloaded in pieces, called *blocks*, while a program (the *reader*) may already read them. The
-//! crate `fetch` requests the most urgent blocks first.
+//! Readers may already use a model's files while their [blocks](crate::Layout) are downloaded. The crate `fetch`
+//! requests the most urgent blocks first.
 
 /// Priority of a fetch; earlier variants are more urgent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
