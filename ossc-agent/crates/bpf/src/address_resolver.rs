@@ -1,8 +1,8 @@
 //! Translates the memory addresses that the eBPF programs report into ranges of files.
 //!
-//! ossc records which bytes of a model's files (the *watched* files) programs read. A program that has mapped a file
-//! reads it through page faults. This module tracks the mappings of processes, to find the bytes of a file that a page
-//! fault or an munmap(2) affected.
+//! ossc records which bytes of the watched files programs read. A program that has mapped a file reads it through page
+//! faults. This module tracks the mappings of processes, to find the bytes of a file that a page fault or an munmap(2)
+//! affected.
 //!
 //! Usually, a tracepoint in the kernel's page cache reports a page fault together with its file and range. Kernels
 //! before Linux 6.12 lack those tracepoints, and on tmpfs the tracepoints miss some faults. In both cases, the eBPF

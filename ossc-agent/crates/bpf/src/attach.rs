@@ -1,9 +1,7 @@
 //! Lists the probes, and attaches them to the kernel.
 //!
-//! The agent (the process that downloads a model) wants to see how programs access the model files. A *probe* is an
-//! eBPF program that reports such accesses from one tracepoint. The kernel may lack or reject a probe, and the other
-//! probes then still work. A `ProbeSummary` tells the user which probes are missing, and what cannot be observed
-//! without them.
+//! Each probe reports accesses from one tracepoint. The kernel may lack or reject a probe, and the other probes then
+//! still work. A `ProbeSummary` tells the user which probes are missing, and what cannot be observed without them.
 //!
 //! Two groups of probes are attached only when they are needed:
 //! - The probes of read calls add a quarter of a microsecond to each read of every process. They are not needed if the

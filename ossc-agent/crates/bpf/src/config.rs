@@ -1,4 +1,4 @@
-//! Settings of the probes, the eBPF programs that observe accesses to the model files.
+//! Settings of the probes.
 //!
 //! The probes run in the kernel, and so see every process of the machine. They report only the accesses of the chosen
 //! processes, which are called *targets*.

@@ -1,7 +1,7 @@
 //! Runs the thread that receives file accesses from ossc's eBPF programs.
 //!
 //! The programs run in the kernel, and write a record into a ring buffer for each access. The thread turns the records
-//! into events, and passes these to the caller's callback, the *sink*. A second buffer carries the programs' log lines.
+//! into events, and passes these to the caller's sink. A second buffer carries the programs' log lines.
 //!
 //! The thread sleeps in poll(2). The programs wake the thread only for the first record after a pause. While records
 //! keep coming, the thread relies on a short timeout instead.

@@ -1,6 +1,4 @@
-//! Errors of the probes, which are the eBPF programs that report reads of model files.
-//!
-//! The probes report the accesses of selected processes, the *targets*, to selected files, the *watched* files.
+//! Errors of the probes.
 //!
 //! A missing kernel feature is not an error. [`ProbeSummary`](super::ProbeSummary) lists such a feature, and the probes
 //! work without it.

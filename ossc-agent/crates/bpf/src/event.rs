@@ -1,12 +1,12 @@
 //! The events that ossc's eBPF programs report about the readers of a model's files.
 //!
-//! Programs may read a file while ossc is still downloading it. ossc puts a fanotify *permission mark* on such a file.
+//! Programs may read a file while ossc is still downloading it. ossc puts a fanotify permission mark on such a file.
 //! The kernel then blocks each read until ossc permits it, which ossc does once the bytes have arrived.
 
 use super::ThreadEvent;
 use ossc_base::{Access, FileId};
 
-/// An event that an eBPF program (a probe) reports.
+/// An event that a probe reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProbeEvent {
     /// A file was accessed.

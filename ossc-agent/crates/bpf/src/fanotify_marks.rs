@@ -1,6 +1,6 @@
 //! Finds the files whose readers some process may block through fanotify.
 //!
-//! To block readers, a process puts a fanotify *mark* on the file's inode, and requests permission events in that mark.
+//! To block readers, a process puts a fanotify mark on the file's inode, and requests permission events in that mark.
 //! For example, the ossc agent marks the files that it is still downloading. A trace checks for such marks, to decide
 //! whether it must measure how long calls are blocked.
 

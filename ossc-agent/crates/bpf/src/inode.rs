@@ -1,9 +1,8 @@
 //! Identifies a file by the inode and device numbers that eBPF programs see.
 //!
-//! ossc's eBPF programs, the *probes*, report accesses to the files of a model. They recognize a file by these two
-//! numbers, so with a wrong number they would miss all its accesses.
+//! The probes recognize a file by these two numbers, so with a wrong number they would miss all its accesses.
 //!
-//! The programs see the device number of the inode's super block (the kernel's record of a mounted file system). That
+//! The probes see the device number of the inode's super block (the kernel's record of a mounted file system). That
 //! number may differ from the number that fstat(2) returns. For example, btrfs shows user space a separate device for
 //! each subvolume. So this module takes the number from the mount table, which prints the number of the super block
 //! (`show_mountinfo` in fs/proc_namespace.c).

@@ -29,7 +29,7 @@ use ossc_sys::{procfs, seccomp};
 pub(super) static OBJECT: &[u8] = aya::include_bytes_aligned!(env!("OSSC_EBPF_OBJECT"));
 
 /// The kernel function in which a thread waits for the answer of a fanotify listener (fs/notify/fanotify/fanotify.c).
-/// ossc's listener, the *gate*, answers when the thread's bytes have been downloaded.
+/// The gate answers when the thread's bytes have been downloaded.
 const GATE_FUNCTION: &str = "fanotify_handle_event";
 
 /// Log levels of the programs, as aya-log numbers them.

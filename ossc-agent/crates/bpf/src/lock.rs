@@ -1,8 +1,7 @@
 //! Makes reads of incomplete model files fail once nothing can block those reads.
 //!
-//! The *agent* is ossc's privileged process. It shows a model's files before their bytes are downloaded, and its
-//! fanotify group blocks ("holds") each reader until the bytes have arrived. The group lives as long as any process has
-//! a descriptor of it. If all those processes are killed, readers would get zeros in place of the missing bytes.
+//! The gate holds readers through a fanotify group. The group lives as long as any process has a descriptor of it. If
+//! all those processes are killed, readers would get zeros in place of the missing bytes.
 //!
 //! The *kernel lock* prevents that. It is a set of eBPF programs that notice when the group closes, and then refuse the
 //! readers (`ossc-ebpf/src/lock.rs`). The programs are pinned in /sys/fs/bpf, so they outlive the agent and its

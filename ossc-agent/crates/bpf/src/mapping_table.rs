@@ -1,8 +1,8 @@
 //! Tracks where each process has mapped the model files into its memory.
 //!
-//! The eBPF programs sometimes report a page fault only by its memory address. This table translates the address into a
-//! file and an offset. It contains only *watched* files, whose accesses the eBPF programs report. Reports of calls such
-//! as mmap(2) keep the table up to date, and /proc supplies the mappings that existed before the trace began.
+//! The eBPF programs sometimes report a page fault only by its memory address. This table translates the address into
+//! a file and an offset. It contains only watched files. Reports of calls such as mmap(2) keep the table up to date,
+//! and /proc supplies the mappings that existed before the trace began.
 //!
 //! Some changes of mappings are not traced, such as shmat(2), or changes by a child that shares its parent's memory.
 //! Such a change may leave a stale mapping in the table. At worst, a later page fault at that address is then

@@ -1,8 +1,8 @@
 //! Attaches the eBPF programs that report which parts of a model's files are read.
 //!
-//! These programs are the *probes*. The caller tells them which files to *watch*, and which processes to trace (the
-//! *targets*). The probes write a record for each access into a ring buffer. A thread reads the records, and passes
-//! them to the caller as events.
+//! The caller tells the probes which [targets](crate::Targets) to trace, and which files to *watch*. Only accesses to
+//! those files are reported. The probes write a record for each access into a ring buffer. A thread reads the records,
+//! and passes them to the caller as events.
 //!
 //! A read through a memory mapping shows up only as a page fault at some address. To translate the address into a file
 //! and an offset, this module may also have to track the mappings of the targets.

@@ -1,8 +1,7 @@
 //! A summary of what the eBPF probes can and cannot observe on this machine.
 //!
-//! The *probes* are the eBPF programs with which ossc records how programs access a model's files. Some probes need
-//! kernel features that a machine may lack, and ossc then runs without them. The log, `ossc-agent status` and
-//! `ossc-agent doctor` show what is missing.
+//! Some probes need kernel features that a machine may lack, and ossc then runs without them. The log,
+//! `ossc-agent status` and `ossc-agent doctor` show what is missing.
 
 /// Result of attaching the probes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

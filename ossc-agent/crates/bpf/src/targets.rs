@@ -1,8 +1,7 @@
 //! Tells the eBPF programs which processes to trace.
 //!
-//! The eBPF programs report accesses to *watched* files, such as a model's weights. They look only at certain
-//! processes, the *targets*. One eBPF map lists the targets, and a second map says where each process has mapped
-//! watched files into memory.
+//! One eBPF map lists the [targets](crate::Targets), and a second map says where each process has mapped watched files
+//! into memory.
 //!
 //! The programs keep both maps up to date: they add each new child of a target, record each new mapping, and remove
 //! processes that exit. This module adds the processes and mappings that existed before the programs were attached.

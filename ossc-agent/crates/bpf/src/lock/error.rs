@@ -1,8 +1,6 @@
 //! Errors of the kernel lock, which keeps programs from reading incomplete files.
 //!
-//! Normally the agent (the process that downloads a model) blocks a read until the bytes have arrived. If the agent and
-//! its companion process are both killed, the read would return zeros. The *lock* is a set of eBPF programs that make
-//! such a read fail instead. The programs are *pinned* in /sys/fs/bpf, so that they outlive the agent.
+//! The lock matters only if the agent and its keeper are both killed.
 //!
 //! A download works without the lock, so the agent logs these errors and continues.
 

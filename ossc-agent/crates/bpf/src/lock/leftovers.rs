@@ -1,8 +1,6 @@
 //! Removes the kernel locks that killed agents left behind, once they protect nothing.
 //!
-//! An *agent* downloads a model, and blocks reads of missing bytes with a fanotify group. If the agent is killed and
-//! the group closes, those reads would return zeros. A *kernel lock* prevents that: it is a set of eBPF programs that
-//! make such reads fail. The lock is *pinned* as a directory in /sys/fs/bpf, so it outlives the agent.
+//! A [kernel lock](crate::lock) is pinned as a directory in /sys/fs/bpf, so it outlives the agent.
 //!
 //! Normally the next agent for the same model directory replaces the lock. But if the model directory was removed, no
 //! such agent ever starts, and the lock slows down each read(2) on the machine for ever. So every agent cleans up with

@@ -1,8 +1,6 @@
 //! Loads and attaches the eBPF programs that fail reads of incomplete files.
 //!
-//! A file is incomplete while some of its bytes have not been downloaded. Normally a fanotify group blocks ("holds")
-//! the readers of such a file. When that group is closed, the kernel lets the readers continue, and they would read
-//! zeros. These programs, together called the lock, make the reads fail instead.
+//! These programs make up the [kernel lock](crate::lock), which takes effect when the gate's fanotify group is closed.
 //!
 //! The crate aya creates the programs' maps, but it does not support most of the program types that are used here. So
 //! the programs are loaded in two steps. First the crate aya-obj inserts the maps' descriptors into the instructions

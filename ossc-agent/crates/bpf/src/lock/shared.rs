@@ -1,9 +1,7 @@
 //! Lets many kernel locks share one set of eBPF programs.
 //!
-//! The agent shows a model's files before they are complete, and its fanotify group blocks ("holds") their readers. A
-//! *kernel lock* fails the reads that the group cannot hold, for example after the agent has crashed. Each model
-//! directory has its own lock. But a kernel function has room for only 38 eBPF programs, and each program slows down
-//! every process on the machine. So the locks share their programs.
+//! Each model directory has its own [kernel lock](crate::lock). But a kernel function has room for only 38 eBPF
+//! programs, and each program slows down every process on the machine. So the locks share their programs.
 //!
 //! Each lock has a directory in /sys/fs/bpf. The programs and maps are *pinned* there, which means that a file keeps
 //! each of them loaded. The directories of all sharing locks contain hard links to the same files. So the kernel
@@ -165,12 +163,12 @@ pub(super) fn read_note(lock: &PinnedLock, name: &str) -> Option<PathBuf> {
     fs::read_link(lock.entry(name)).ok()
 }
 
-/// The calls that the agent's fanotify group blocks ("holds"). They determine which incomplete files other processes
-/// may have open.
+/// The calls that the agent's fanotify group holds. They determine which incomplete files other processes may have
+/// open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldCalls {
-    /// Only open(2) is held. So only the agent and its keeper (the process that keeps readers blocked while the agent
-    /// restarts) have incomplete files open. No other process may read such a file.
+    /// Only open(2) is held. So only the agent and its keeper have incomplete files open. No other process may read
+    /// such a file.
     Opens,
     /// For most files, only open(2) is held, as with [`Self::Opens`]. But other processes are allowed to open some
     /// incomplete files. For those files, reads are held, while mappings are not.
