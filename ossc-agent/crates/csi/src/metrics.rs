@@ -1,7 +1,7 @@
 //! Serves the metrics of all models on a Kubernetes node at one port.
 //!
-//! The CSI driver runs several *agents*, the processes that load models. Each agent reports its own metrics. This
-//! server merges them, so that Prometheus has to scrape only one address on each node.
+//! The driver runs several agents. Each agent reports its own metrics. This server merges them, so that Prometheus has
+//! to scrape only one address on each node.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
