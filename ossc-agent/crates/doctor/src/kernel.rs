@@ -1,11 +1,8 @@
 //! Checks the kernel's features and this process's privileges for `ossc-agent doctor`.
 //!
-//! The *agent* is the privileged process that lets programs open a model's files while they are still downloading.
-//! Missing bytes would read as zeros, so a fanotify listener, the *gate*, blocks ("holds") each reader until its bytes
-//! have arrived. If the agent dies, a second process, the *keeper*, keeps the readers blocked. If both die, a set of
-//! eBPF programs, the *kernel lock*, makes reads of incomplete files fail.
-//!
-//! Other eBPF programs, the *probes*, observe the order of reads, so that a later download can follow that order.
+//! Readers of incomplete files are protected by the [gate](ossc_gate), by the keeper if the agent dies, and by the
+//! [kernel lock](ossc_bpf::lock) if both die. The [probes](ossc_bpf) only observe, so that a later download can follow
+//! the order of reads.
 
 use std::os::fd::AsFd;
 use std::path::Path;

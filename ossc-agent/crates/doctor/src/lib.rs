@@ -6,8 +6,8 @@
 //! A check is skipped if it needs a result that an earlier check could not get.
 //!
 //! The checks leave nothing behind: scratch files are unnamed, eBPF test programs are detached again, and downloaded
-//! bytes are discarded. They change only one thing. An earlier load may have left eBPF programs that guarded its
-//! incomplete files (a *kernel lock*). The doctor removes such programs if they no longer guard any file.
+//! bytes are discarded. They change only one thing. An earlier load may have left a [kernel lock](ossc_bpf::lock). The
+//! doctor removes such a lock if it no longer guards any file.
 
 mod kernel;
 mod memory;
@@ -66,8 +66,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
     report
 }
 
-/// Checks only whether the peers (other nodes that share downloaded blocks) answer and accept this node. This needs
-/// neither a model nor privileges.
+/// Checks only whether the peers answer and accept this node. This needs neither a model nor privileges.
 pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
     let mut report = Report::default();
     report.add("peers", peers::checks(peers).await);

@@ -1,8 +1,8 @@
 //! Checks, for `ossc-agent doctor`, whether the model fits into this machine's memory.
 //!
-//! The agent (the process that downloads the model) writes the files through the page cache, and programs read them
-//! from there. Bytes that do not fit must be read from the disk again, which is slow. The page cache is charged to the
-//! cgroup of the writer, so the memory limit of the agent's cgroup matters too.
+//! The agent writes the files through the page cache, and programs read them from there. Bytes that do not fit must be
+//! read from the disk again, which is slow. The page cache is charged to the cgroup of the writer, so the memory limit
+//! of the agent's cgroup matters too.
 
 use std::path::PathBuf;
 

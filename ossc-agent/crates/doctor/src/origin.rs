@@ -1,7 +1,6 @@
-//! Checks the connection to the model's bucket or hub (its *store*) for `ossc-agent doctor`.
+//! Checks the connection to the model's store for `ossc-agent doctor`.
 //!
-//! The checks cover name resolution, clock skew, permissions, and the throughput of each network interface (NIC). A
-//! *source* is the URL of the model, together with the settings for its store.
+//! The checks cover name resolution, clock skew, permissions, and the throughput of each network interface (NIC).
 
 use std::net::SocketAddr;
 use std::ops::Range;

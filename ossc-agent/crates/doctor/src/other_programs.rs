@@ -1,11 +1,10 @@
 //! Checks how other programs on this machine affect a download.
 //!
-//! The *agent*, ossc's privileged process, shows a model's files early and blocks readers until their bytes have
-//! arrived. `ossc-agent doctor` looks for three things that interfere with this:
+//! `ossc-agent doctor` looks for three things that interfere with the [gate](ossc_gate):
 //! - Virus scanners receive descriptors of opened files through fanotify(7). The agent cannot block reads through such
 //!   a descriptor, so a scanner sees zeros in an incomplete file.
 //! - The agent may be unable to see the system calls of other users. Their open(2) then waits for the whole file.
-//! - A killed agent may have left eBPF programs behind that make reads of incomplete files fail.
+//! - A killed agent may have left a [kernel lock](ossc_bpf::lock) behind, which makes reads of incomplete files fail.
 
 use std::io::{self, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -140,8 +139,6 @@ fn inspect(pid: u32) -> Option<Check> {
 const LEFTOVER_LOCKS: &str = "leftover locks";
 
 /// Reports the kernel locks that killed agents have left behind, and removes the locks whose files are gone.
-///
-/// A kernel lock is a set of eBPF programs that make reads of incomplete files fail.
 fn leftover_locks() -> Check {
     let leftovers = match Leftovers::remove_unneeded(STATE_DIR) {
         Ok(leftovers) => leftovers,

@@ -1,7 +1,7 @@
 //! Checks whether the configured peers answer and accept this node.
 //!
-//! Nodes that load the same model can share its blocks as *peers*. The peers that the user lists with `--peers` are
-//! called *seeds*. `ossc-agent doctor` contacts each address of each seed, and prints one result with advice.
+//! `ossc-agent doctor` contacts each address of each of the [peers](ossc_peer) that the user lists with `--peers` (the
+//! seeds), and prints one result with advice.
 
 use std::net::SocketAddr;
 
