@@ -1,7 +1,7 @@
 //! Reads the system call and the pending signals of a waiting thread from /proc.
 //!
-//! The *gate* is a fanotify listener that blocks the readers of incomplete files until their bytes have arrived. It
-//! receives one event for each access. But an event does not always tell which bytes the thread needs:
+//! The gate receives one fanotify event for each access. But an event does not always tell which bytes the thread
+//! needs:
 //!
 //! - A `FAN_ACCESS_PERM` event contains no range, so this module takes the range from the system call's arguments.
 //! - A pre-content event (Linux 6.14 and newer) contains a range, but does not say whether a read or mmap(2) caused it.
@@ -98,8 +98,7 @@ fn waiting_call(tid: u32) -> Option<WaitingCall> {
 /// Reads through the first descriptor send fanotify events, like the reads of an incomplete model file. The second
 /// descriptor is *silent*: its reads send no events.
 ///
-/// The *kernel lock*, a set of eBPF programs that can fail accesses to incomplete files, must tell these two kinds of
-/// descriptors apart. It takes the pair as samples.
+/// The kernel lock must tell these two kinds of descriptors apart. It takes the pair as samples.
 pub fn probe_fds(dir: &Path) -> Result<(File, File), Error> {
     let silent = scratch_file(dir)?;
     let group = new_group()?;

@@ -1,8 +1,7 @@
 //! Limits the number of readers that the gate blocks at the same time.
 //!
-//! The *gate* is the fanotify listener that blocks ("holds") readers of a model until their bytes have arrived. It runs
-//! in the *agent*, ossc's privileged process. For each held reader, the kernel opens one file descriptor in the agent.
-//! If the agent has no descriptor left, the kernel fails the reader's system call.
+//! For each held reader, the kernel opens one file descriptor in the agent. If the agent has no descriptor left, the
+//! kernel fails the reader's system call.
 //!
 //! So the gate stops reading fanotify events before the descriptors run out. Further readers then wait in the kernel's
 //! queue, which costs the agent nothing.

@@ -1,8 +1,7 @@
 //! Decides whether a call on a model file continues, waits or fails.
 //!
-//! A program can open a model's files while ossc is still downloading them. Such a program is a *reader*. Before the
-//! kernel lets a reader access a file, it asks ossc for permission with a fanotify event. If ossc allowed the access
-//! too early, the reader would get zeros in place of the missing bytes.
+//! Before the kernel lets a reader access an incomplete file, it asks ossc for permission with a fanotify event. If
+//! ossc allowed the access too early, the reader would get zeros in place of the missing bytes.
 //!
 //! The functions here do no I/O. The module `event_loop` receives the events, and sends the answers to the kernel.
 

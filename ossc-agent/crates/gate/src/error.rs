@@ -1,8 +1,7 @@
 //! Errors that prevent the gate from starting.
 //!
-//! The gate is the fanotify listener that blocks ("holds") readers until their bytes have arrived. All of these errors
-//! occur before a file becomes visible, so they affect no reader. When the gate fails the call of a single reader, it
-//! answers the kernel with an errno, and returns no `Error`.
+//! All of these errors occur before a file becomes visible, so they affect no reader. When the gate fails the call of
+//! a single reader, it answers the kernel with an errno, and returns no `Error`.
 
 use std::io;
 use std::path::PathBuf;

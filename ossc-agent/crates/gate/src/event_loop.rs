@@ -1,9 +1,8 @@
 //! The event loop of the gate, which blocks readers until their bytes have arrived.
 //!
-//! The *agent*, the process that downloads a model, puts a fanotify mark on each incomplete file. When a program (a
-//! *reader*) accesses such a file, the kernel blocks the call and sends a permission event. The *gate* is the thread
-//! that answers these events. It allows the call, fails the call, or *holds* the reader by answering only when the
-//! bytes have arrived (module `held_readers`).
+//! The agent puts a fanotify mark on each incomplete file. When a reader accesses such a file, the kernel blocks the
+//! call and sends a permission event. The gate's thread answers these events. It allows the call, fails the call, or
+//! holds the reader until the bytes have arrived (module `held_readers`).
 //!
 //! The thread owns all state of the gate. The rest of the agent sends it messages through `mailbox`. The thread reads
 //! no events until it has been told about all marked files. It then first takes over the readers that an earlier agent

@@ -1,8 +1,7 @@
 //! Describes a model file to the gate.
 //!
-//! The *gate* blocks the readers of an incomplete file until their bytes have arrived. It puts a fanotify mark on the
-//! file, and then receives an event for each access. The trait in this file tells the gate which bytes are there. Tests
-//! have their own implementation.
+//! The gate puts a fanotify mark on each incomplete file, and then receives an event for each access. The trait in
+//! this file tells the gate which bytes are there. Tests have their own implementation.
 
 use std::os::fd::BorrowedFd;
 use std::path::Path;

@@ -1,12 +1,11 @@
 //! Keeps programs blocked until the bytes that they read have been downloaded.
 //!
-//! A program (a *reader*) may read a model file before the file is complete. The kernel then blocks the call, and sends
-//! a fanotify event to the *gate*, the listener in the downloading process (the *agent*). The reader is *held* until
-//! the gate answers the event. The gate's `event_loop` sends all its answers through this module.
+//! A reader is held until the gate answers its fanotify event. The gate's `event_loop` sends all its answers through
+//! this module.
 //!
-//! For each held reader, this module asks the agent's *fetcher* to download the missing bytes. The request gets a
-//! serial number, its *ticket*, which links the reply to the reader. The event's descriptor number cannot serve that
-//! purpose, because a new event may have the same number by the time a late reply arrives.
+//! For each held reader, this module asks the agent's [fetcher](ossc_fetch) to download the missing bytes. The request
+//! gets a serial number, its *ticket*, which links the reply to the reader. The event's descriptor number cannot serve
+//! that purpose, because a new event may have the same number by the time a late reply arrives.
 //!
 //! After a successful fetch, the module checks again that the reader's bytes are in the file. They may have been found
 //! corrupt and discarded meanwhile.

@@ -1,18 +1,17 @@
-//! The gate blocks readers of incomplete files until their bytes have arrived.
+//! The *gate* holds readers of incomplete files until their bytes have arrived.
 //!
-//! The gate puts a fanotify *mark* on each incomplete file, so that the kernel asks the gate before it allows an
-//! access. A call that needs missing bytes waits until the bytes are loaded, or fails with an errno. So a reader never
-//! sees zeros in place of missing bytes. A reader is called "held" while it is blocked.
+//! The gate puts a fanotify mark on each incomplete file, so that the kernel asks the gate before it allows an access.
+//! A call that needs missing bytes waits until the bytes are loaded, or fails with an errno. So a reader never sees
+//! zeros in place of missing bytes.
 //!
-//! The agent (the process that downloads the model) picks a `Mode` with `probe`, and starts the `Gate`. It calls
-//! `gate_file` for each file before the file appears in the model directory, and then calls `start_listening`. It
-//! calls `release` when a file is complete, and `fail` when a file can never be completed. The gate itself fetches
-//! nothing, but sends requests to its `RangeFetcher`. It also reports each access to an observer, which learns the
-//! order in which programs read the model.
+//! The agent picks a `Mode` with `probe`, and starts the `Gate`. It calls `gate_file` for each file before the file
+//! appears in the model directory, and then calls `start_listening`. It calls `release` when a file is complete, and
+//! `fail` when a file can never be completed. The gate itself fetches nothing, but sends requests to its
+//! `RangeFetcher`. It also reports each access to an observer, which learns the order in which programs read the model.
 //!
-//! The fanotify group and the list of held readers (`PendingEvents`) belong to the agent. The agent gives duplicates of
-//! both to its keeper, the process that keeps readers blocked while the agent restarts. So the readers stay held if the
-//! agent is killed. The gate of the next agent continues with the same group and with the readers in this list.
+//! The fanotify group and the list of held readers (`PendingEvents`) belong to the agent. The agent gives duplicates
+//! of both to its [keeper](ossc_keeper). So the readers stay held if the agent is killed. The gate of the next agent
+//! continues with the same group and with the readers in this list.
 //!
 //! To let another agent continue the download, call `keep_on_failure`, stop the fetcher, call `detach`, and then
 //! notify the keeper. No reader fails, and the files stay in the model directory.

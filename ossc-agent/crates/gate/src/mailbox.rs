@@ -1,8 +1,7 @@
 //! Messages to the gate's thread, including the replies to its fetch requests.
 //!
-//! Programs may read a model while the agent is still downloading it. The *gate* is the agent's fanotify listener. It
-//! puts a fanotify *mark* on each incomplete file, and blocks (*holds*) a reader of missing bytes. The gate's thread
-//! then asks the fetcher for those bytes, and lets the reader continue when the reply arrives here.
+//! When the gate holds a reader, its thread asks the [fetcher](ossc_fetch) for the missing bytes, and lets the reader
+//! continue when the reply arrives here.
 //!
 //! The thread sleeps in poll(2), so a message also writes to an eventfd to wake it. Sending never blocks, and has no
 //! effect after the thread has exited.

@@ -1,8 +1,7 @@
-//! Counts and lists the blocked ("held") readers, for status and metrics.
+//! Counts and lists the held readers, for status and metrics.
 //!
-//! The *gate* uses fanotify to hold each process that reads model bytes before they have arrived. It reports every hold
-//! and release here. A download without privileges has no gate. It uses the same types for the programs that wait in
-//! ossc's preloaded library.
+//! The gate reports every hold and release here. A download without privileges has no gate. It uses the same types for
+//! the programs that wait in ossc's preloaded library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

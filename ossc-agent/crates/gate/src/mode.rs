@@ -1,9 +1,9 @@
 //! Tests which kind of fanotify event can block readers on this machine.
 //!
-//! ossc's privileged process, the *agent*, marks each incomplete file with fanotify. The kernel then blocks ("holds") a
-//! reader of the file until the agent answers the reader's event. Newer kernels can hold single reads with
-//! *pre-content* events, whereas older kernels can only hold open(2). This module tests each feature on a temporary
-//! file, and never relies on the kernel's version number.
+//! The agent marks each incomplete file with fanotify. The kernel then holds a reader of the file until the agent
+//! answers the reader's event. Newer kernels can hold single reads with *pre-content* events, whereas older kernels
+//! can only hold open(2). This module tests each feature on a temporary file, and never relies on the kernel's version
+//! number.
 //!
 //! The agent calls `probe` once at startup, and the command `ossc-agent doctor` calls `probe_kernel`. Both functions
 //! take a directory on the same file system as `MODEL_DIR`. They leave no files behind, and their errors say which
@@ -141,8 +141,7 @@ fn probe_pre_content(scratch: &File, dir: &Path) -> Result<Option<Mode>, Error> 
 
 /// Creates a fanotify group, or returns an error that names what is missing.
 ///
-/// The agent calls this function unless it inherits the group of an earlier agent from a keeper (the process that keeps
-/// readers blocked while the agent restarts).
+/// The agent calls this function unless it inherits the group of an earlier agent from a keeper.
 pub fn new_group() -> Result<Group, Error> {
     Group::new().map_err(|error| match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EPERM) => Error::NotPrivileged,

@@ -1,8 +1,7 @@
 //! Decides which open(2) calls must wait until the whole file is downloaded.
 //!
-//! ossc's *agent* process lets programs open a model's files while it is still downloading them. With fanotify's
-//! pre-content events, the kernel reports each read before it happens, and the agent blocks the read until its bytes
-//! have arrived. So an open(2) normally continues at once. It must wait in three cases:
+//! With fanotify's pre-content events, the kernel reports each read before it happens, and the gate holds the read
+//! until its bytes have arrived. So an open(2) normally continues at once. It must wait in three cases:
 //! - The program's later accesses would send no events.
 //! - The program searches files for holes, and would skip the bytes that have not arrived.
 //! - The agent cannot see the program's system calls.

@@ -1,8 +1,7 @@
 //! Finds out whether ossc can see which system call a blocked reader is making.
 //!
-//! The *agent*, ossc's privileged process, uses fanotify to block readers until their bytes have arrived. A read(2)
-//! needs to wait only for its own bytes. But mmap(2) must wait for the whole file, because a mapping can grow later
-//! without an event, and would then show zeros.
+//! A read(2) needs to wait only for its own bytes. But mmap(2) must wait for the whole file, because a mapping can
+//! grow later without an event, and would then show zeros.
 //!
 //! A fanotify event does not say which of the two calls the reader made. So the module `caller` looks up the call in
 //! /proc. If the kernel refuses that, the reader is *hidden*. The open(2) of a hidden reader must wait for the whole
