@@ -1,8 +1,6 @@
 //! Merges the read orders of several program starts into one download order.
 //!
-//! ossc downloads a model in the order in which the program is likely to read it. That order is the *plan*. It is made
-//! from *runs*. A run is the recording of one earlier start: the blocks that were read, in the order of first access. A
-//! block's *rank* in a run is its index in that run.
+//! The plan is made from the [runs](crate::Run) of earlier starts. A block's *rank* in a run is its index in that run.
 //!
 //! A run misses some reads, because ossc stops observing a file once the file is complete. But the merge needs a rank
 //! for every block in every run. So each run is first filled up with the blocks that only other runs contain. A missing

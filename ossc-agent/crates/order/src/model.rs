@@ -1,7 +1,6 @@
 //! Identifies the model to which a recorded read order belongs.
 //!
-//! ossc records the order in which a program reads a model, so that the next download can fetch the bytes in that
-//! order. One such recording is a *run*. Runs are stored under the id of their model.
+//! [Runs](crate::Run) are stored under the id of their model.
 //!
 //! The id is a hash of the keys and sizes of the model's objects. The content is ignored, because programs read files
 //! with the same names and sizes in the same order. So several versions of a model can have the same id.
@@ -10,7 +9,7 @@
 //! Files are numbered in two ways, and [`Model`] converts between them:
 //!
 //! - A stored run numbers the files in the order of their names, compared byte by byte.
-//! - A *load* (one download of the model) gives each file a `FileId`, in an order of its own.
+//! - A load gives each file a `FileId`, in an order of its own.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,8 +1,7 @@
 //! Stores on disk in which order programs have read a model.
 //!
-//! ossc lets a program start while its model downloads. The program waits least if the bytes arrive in the order in
-//! which it reads them. So each load records that order, as a *run*, and the next load plans its download from the
-//! recorded runs.
+//! A program waits least if the bytes arrive in the order in which it reads them. So each load records that order, as
+//! a [run](crate::Run), and the next load plans its download from the recorded runs.
 //!
 //! The runs of a model are kept in `STATE_DIR/orders/<model id>.json`. A load reads that file when it starts, and
 //! writes the file when it ends. The command `ossc-agent order` also writes the file.
@@ -69,8 +68,8 @@ pub enum Error {
 
 /// A directory with one JSON file of recorded runs for each model.
 ///
-/// A second directory of this type holds *start records* instead (see [`Self::for_start_records`]). A start record
-/// lists the files that a program reads while it starts.
+/// A second directory of this type holds [start records](crate::StartRecord) instead (see
+/// [`Self::for_start_records`]).
 #[derive(Debug, Clone)]
 pub struct PlanStore {
     directory: PathBuf,

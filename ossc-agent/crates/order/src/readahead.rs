@@ -1,18 +1,16 @@
 //! Predicts from the current accesses which byte ranges a model's readers need next.
 //!
-//! A *reader* is a process that reads the model during its download. The downloading process reports each access to
-//! this module, and fetches the predicted ranges before other data. This module does no I/O.
+//! The downloading process reports each access to this module, and fetches the predicted ranges before other data.
+//! This module does no I/O.
 //!
-//! The download normally follows the *plan*, which is the order in which the model was read during earlier loads. The
-//! plan is enough only if the readers repeat it exactly. Readahead handles the other cases: a reader that begins in the
-//! middle of the plan, several readers at once, and a reader that leaves the plan.
+//! The download normally follows the [plan](crate::Plan). The plan is enough only if the readers repeat it exactly.
+//! Readahead handles the other cases: a reader that begins in the middle of the plan, several readers at once, and a
+//! reader that leaves the plan.
 //!
-//! Each reader is tracked as a [`ReadStream`]. A stream follows the plan, reads a file sequentially, or advances by a
-//! constant stride. Once a stream has predicted a few accesses, it is *confirmed*. The ranges that it predicts next are
-//! its *window*.
+//! Each reader is tracked as a [`ReadStream`]. Once a stream has predicted a few accesses, it is *confirmed*.
 //!
-//! Files are downloaded in *blocks* of equal size, usually 2 to 16 MiB. Only the first access to a block is considered,
-//! so many small reads cause no more work than one large read.
+//! A [block](ossc_base::Layout) usually has 2 to 16 MiB. Only the first access to a block is considered, so many small
+//! reads cause no more work than one large read.
 //!
 //! A wrong prediction costs little. At most one window is fetched too early, and those bytes would have been downloaded
 //! later anyway.

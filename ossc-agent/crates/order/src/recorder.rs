@@ -1,8 +1,8 @@
 //! Records when each block of the model was first accessed.
 //!
-//! The agent (the process that loads the model) learns of accesses in two ways: from its fanotify listener, and from
-//! its eBPF programs. Both may report the same access, and then the earlier time counts. The recording is later used to
-//! download the model in the order in which programs read it.
+//! The agent learns of accesses in two ways: from the gate and from the probes. Both may report the same access, and
+//! then the earlier time counts. The recording is later used to download the model in the order in which programs read
+//! it.
 //!
 //! The recorder stores one timestamp per block. So its memory use depends only on the size of the model, and is 0.3 MB
 //! for a model of 664 GB. Recording an access takes a few atomic operations, on the thread that reports the access.

@@ -1,11 +1,11 @@
 //! Predicts the next accesses of one reader, and how far ahead to fetch.
 //!
-//! A *reader* is a process that reads a model while it is still downloading. The reader is blocked whenever it reaches
-//! a missing block. To avoid that, ossc guesses how the reader will continue, and downloads those blocks first.
+//! A reader is held whenever it reaches a missing block. To avoid that, ossc guesses how the reader will continue, and
+//! downloads those blocks first.
 //!
-//! Each guess is a *stream*. The reader may follow the *plan* (the expected order of all blocks), read a file
-//! sequentially, or advance by a constant stride. The stream's *window* is the ranges that it predicts next, and the
-//! window's size is the readahead *distance*. The window is passed to the *fetcher*, which downloads those ranges.
+//! Each guess is a *stream*. The reader may follow the [plan](crate::Plan), read a file sequentially, or advance by a
+//! constant stride. The stream's *window* is the ranges that it predicts next, and the window's size is the readahead
+//! *distance*. The window is passed to the fetcher.
 //!
 //! [`super::Readahead`] calls this module for each *touch*, an access that reaches a block for the first time. This
 //! module does no I/O.
