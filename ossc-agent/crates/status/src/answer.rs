@@ -1,6 +1,6 @@
 //! Answers the HTTP requests to the status server of a model's download.
 //!
-//! The *agent*, which is the process that downloads the model, serves these paths:
+//! The server has these paths:
 //!
 //! ```text
 //! GET  /, /status.json, /metrics   the progress, as a web page, as JSON, and for Prometheus

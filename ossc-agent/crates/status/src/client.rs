@@ -1,8 +1,7 @@
 //! Queries and controls a running download from another process.
 //!
-//! Commands such as `ossc-agent status` and `ossc-agent cancel` send HTTP requests over a Unix socket. They address the
-//! process that fills a model directory, which is called the *load*. A load is either the privileged *agent* or an
-//! unprivileged *download*.
+//! Commands such as `ossc-agent status` and `ossc-agent cancel` send HTTP requests over a Unix socket. They address
+//! the process that fills a model directory. That is either an agent or an unprivileged download.
 //!
 //! Every load listens on an abstract socket, which has a name but no file (see `discovery`). The agent also listens on
 //! a socket file in its state directory, `MODEL_DIR/.ossc`.

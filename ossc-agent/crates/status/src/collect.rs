@@ -1,12 +1,8 @@
 //! Collects the state of a running load into a [`Snapshot`].
 //!
-//! A process, the *agent*, loads a model into a directory. The bytes come from a server (the *store*), or from other
-//! nodes (*peers*). Programs (*readers*) may use the files during the load. The agent's *gate*, a fanotify listener,
-//! then blocks (*holds*) them until their bytes have arrived.
-//!
-//! When a user runs `ossc-agent status`, the agent's status server asks the collector for a snapshot of all this. The
-//! collector only reads counters and copies state, and never changes the load. Once per second, it also records a
-//! *sample* of the bytes received so far. The speeds are computed from these samples.
+//! When a user runs `ossc-agent status`, the agent's status server asks the collector for a snapshot. The collector
+//! only reads counters and copies state, and never changes the load. Once per second, it also records a *sample* of
+//! the bytes received so far. The speeds are computed from these samples.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -141,8 +137,7 @@ pub(super) enum Detail {
 struct GateInfo {
     /// The name of the method by which the gate blocks readers, such as `pre-content`.
     mode: String,
-    /// State of the kernel lock. The kernel lock is a set of eBPF programs that act as a safety net. If no process is
-    /// left to block the readers, these programs make reads of incomplete files fail.
+    /// State of the kernel lock.
     lock: LockState,
 }
 

@@ -1,4 +1,4 @@
-//! Finds the running model downloads (loads) on this machine by their abstract Unix sockets.
+//! Finds the running loads on this machine by their abstract Unix sockets.
 //!
 //! Each load listens on a socket such as `ossc-status/Agent/DEVICE:INODE/RANDOM`, where it reports its status. The
 //! device and the inode are those of the model directory, so a client can find the load of a given directory.
@@ -29,7 +29,7 @@ const PREFIX: &str = "ossc-status/";
 /// The kind of a load. The name of the variant is part of the socket's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SocketKind {
-    /// An agent (the privileged process that loads a model) that has made the model's files visible in their directory.
+    /// An agent that has made the model's files visible in their directory.
     Agent,
     /// An agent that is still unpacking the layers of a container image. At that stage, the agent does not yet have its
     /// usual socket file in the model's state directory.

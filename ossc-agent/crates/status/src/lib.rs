@@ -1,8 +1,8 @@
 //! Reports the progress of a model's download, and answers queries about it.
 //!
-//! The process that downloads a model, the *load*, writes its progress to a terminal or a log. It also runs a server,
-//! which shows the same numbers as text, as JSON, as a web page and as metrics. Commands such as `ossc-agent status`
-//! use this crate's client to query that server from another process.
+//! A load writes its progress to a terminal or a log. It also runs a server, which shows the same numbers as text, as
+//! JSON, as a web page and as metrics. Commands such as `ossc-agent status` use this crate's client to query that
+//! server from another process.
 //!
 //! The server only reads counters, unless an operator requests a change over a Unix socket, as `ossc-agent cancel`
 //! does.

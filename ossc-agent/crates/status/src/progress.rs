@@ -37,7 +37,7 @@ pub struct ProgressReporter {
 }
 
 impl ProgressReporter {
-    /// Starts to report a load (the download of one model) that begins now. `progress` is its state at this moment.
+    /// Starts to report a load that begins now. `progress` is its state at this moment.
     #[must_use]
     pub fn start(progress: &LoadProgress) -> Self {
         let bar = Terminal::show(progress.total);

@@ -3,7 +3,7 @@
 //! Most metrics come from a [`Snapshot`] of the load's status. The labelled counters and the histograms of durations
 //! are not in a snapshot, and come directly from the collector. docs/reference/monitoring.md lists all names.
 //!
-//! The module `snapshot` explains the terms in the help texts, such as ready, held, gate and keeper.
+//! docs/concepts/how-it-works.md#terms explains the terms in the help texts, such as held, gate and keeper.
 
 use std::fmt;
 
@@ -85,8 +85,7 @@ fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
     }
 }
 
-/// Registers the metrics of evictions. To *evict* a complete file is to free its bytes, which can be fetched again
-/// later.
+/// Registers the metrics of evictions.
 fn register_evictions(registry: &mut Registry, snapshot: &Snapshot, collector: &StatusCollector) {
     // A value that is `None` is not exported. Both values are `None` unless eviction is configured.
     let limits = &snapshot.eviction;
@@ -142,7 +141,7 @@ fn register_network(registry: &mut Registry, snapshot: &Snapshot) {
     registry.register("connections_active", "Connections to the store that may be active now", active);
 }
 
-/// Registers the metrics of the exchange of blocks with *peers*, the other nodes that load the same model.
+/// Registers the metrics of the exchange of blocks with peers.
 fn register_peers(registry: &mut Registry, sharing: &PeerSharing) {
     registry.register("peers", "Other nodes that are reachable", gauge(sharing.members));
     let help = "Nodes whose blocks are no longer accepted because they sent wrong bytes";
@@ -237,8 +236,6 @@ fn register_readers(registry: &mut Registry, snapshot: &Snapshot, collector: &St
         "1 if the gate no longer receives events from the kernel: readers wait until the agent is restarted";
     registry.register("gate_broken", help, gauge(snapshot.gate_broken.into()));
 
-    // The *kernel lock* is a set of eBPF programs that deny access to incomplete files. The *keeper* is the process
-    // that keeps readers blocked while the agent restarts.
     let help = "1 if the kernel refuses the lock of incomplete files: readers get zeros if agent and keeper are both killed";
     let is_missing = snapshot.kernel_lock.as_ref().is_some_and(|lock| !lock.attached);
     registry.register("kernel_lock_missing", help, gauge(is_missing.into()));

@@ -1,13 +1,13 @@
-//! The HTTP server that reports the status of a running model download (a load).
+//! The HTTP server that reports the status of a running load.
 //!
 //! Commands such as `ossc-agent status` and `cancel` are its clients. Every load listens on an abstract Unix socket,
 //! which has a name but no file (see `discovery`). If configured, the server also listens on a TCP port that only
 //! answers queries.
 //!
-//! A load is run either by an unprivileged *download*, or by a privileged *agent*, which shows files before they are
-//! complete. An agent also listens on the *control socket* in its state directory. The existence of that socket tells
-//! other loads of the same model that all files are visible in the model directory. The agent accepts requests that
-//! change something only on the control socket, and only from clients that may write to the directory.
+//! A load is run either by an unprivileged download, or by an agent. An agent also listens on the *control socket* in
+//! its state directory. The existence of that socket tells other loads of the same model that all files are visible in
+//! the model directory. The agent accepts requests that change something only on the control socket, and only from
+//! clients that may write to the directory.
 //!
 //! The control socket does not exist while the agent unpacks the layers of a container image, because the model's files
 //! are not visible yet. During that time, the agent's administrator (see `procfs::is_local_administrator`) may cancel

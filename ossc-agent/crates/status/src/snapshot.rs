@@ -1,12 +1,7 @@
 //! The status of a running model download at one moment, for people and programs.
 //!
-//! A *load* brings one model from its *store* (a bucket, or a model hub such as Hugging Face) into a directory. The
-//! process that runs the load is the *agent*. It downloads each file in blocks, from the store or from *peers*, which
-//! are other nodes with the same model. Downloaded bytes are *ready*.
-//!
-//! A program may start to read the files during the load. If such a *reader* asks for bytes that are not ready, the
-//! agent's fanotify listener, the *gate*, blocks the reader until the bytes arrive. The reader is then *held*. While
-//! the agent restarts, a second process, the *keeper*, keeps the readers held.
+//! A load gets each [block](ossc_base::Layout) from the store or from [peers](ossc_peer). Downloaded bytes are
+//! *ready*. The [gate](ossc_gate) holds a reader that asks for bytes that are not ready.
 //!
 //! The terminal output, the JSON, the web page and the metrics are all derived from one [`Snapshot`], so that they
 //! cannot contradict each other. docs/reference/monitoring.md describes the JSON.
@@ -102,7 +97,7 @@ pub struct Snapshot {
     pub files: Vec<FileStatus>,
 }
 
-/// The state of the kernel lock, a set of eBPF programs.
+/// The state of the kernel lock.
 ///
 /// If the agent and the keeper are both killed, no process is left to hold readers. The lock then makes reads of
 /// incomplete files fail.

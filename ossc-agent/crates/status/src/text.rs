@@ -1,8 +1,7 @@
 //! Formats the output of `ossc-agent status`, and fits it into a terminal window.
 //!
-//! The status describes a *load*, the download of one model into its directory. If an *agent* runs the load, programs
-//! (*readers*) may use the files before they are complete. The agent's fanotify listener, the *gate*, then blocks each
-//! reader until its bytes have arrived. A plain download has no gate.
+//! The status describes one load. If an agent runs the load, its [gate](ossc_gate) may hold readers. A plain download
+//! has no gate.
 
 use std::fmt::{self, Write as _};
 use std::time::Duration;
@@ -126,8 +125,7 @@ fn write_warming(out: &mut String, stats: &WarmupStats) -> fmt::Result {
 
 /// Lists the problems that affect readers, and the files in the directory that do not belong to the model.
 fn write_problems(out: &mut String, snapshot: &Snapshot) -> fmt::Result {
-    // While the agent restarts, its companion process, the keeper, keeps readers blocked. If both processes die, eBPF
-    // programs (the kernel lock) make reads of incomplete files fail.
+    // If the agent and its keeper both die, only the kernel lock protects the readers.
     if let Some(error) = snapshot.kernel_lock.as_ref().and_then(|lock| lock.error.as_ref()) {
         writeln!(out, "no kernel lock, so readers get zeros if agent and keeper are both killed: {error}")?;
     }
