@@ -1,8 +1,7 @@
 //! Loads, attaches and pins the kinds of eBPF programs that aya does not support (bpf(2)).
 //!
-//! The crate aya does all of ossc's other work with eBPF. This module calls bpf(2) directly, for one purpose. While a
-//! model downloads, a process blocks the readers of its incomplete files. If no such process is left, eBPF programs
-//! must refuse those reads. `ossc-bpf` calls these programs the *kernel lock*.
+//! The crate aya does all of ossc's other work with eBPF. This module calls bpf(2) directly, only for the kernel lock,
+//! which `ossc-bpf` builds.
 
 use std::ffi::{CStr, CString};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};

@@ -1,10 +1,10 @@
 //! Runs the program given after `--` as a child process.
 //!
-//! The program is paused before its first instruction, until the probes (the eBPF programs that record its file
-//! accesses) have been told its process id. The agent then forwards signals to the program and waits for it to exit.
+//! The program is paused before its first instruction, until the probes have been told its process id. The agent then
+//! forwards signals to the program and waits for it to exit.
 //!
-//! The callers are the agent (the process that downloads the model) and `ossc-agent trace`. The agent starts the
-//! program once the model's files are visible. If the program cannot be started, the caller reports the error.
+//! The callers are the agent and `ossc-agent trace`. The agent starts the program once the model's files are visible.
+//! If the program cannot be started, the caller reports the error.
 
 use std::ffi::OsString;
 use std::io;

@@ -1,11 +1,10 @@
 //! fanotify groups: marks on inodes, permission events, and responses to them (fanotify(7)).
 //!
-//! The *agent*, the ossc process that downloads a model, uses fanotify to block programs until their bytes have
-//! arrived. The part of the agent that answers the events is called the *gate*. Several threads can use one `Group`,
-//! because the kernel serialises marks, reads and responses. Reading events never blocks.
+//! The gate uses fanotify to hold readers until their bytes have arrived. Several threads can use one `Group`, because
+//! the kernel serialises marks, reads and responses. Reading events never blocks.
 //!
-//! Each `PermissionEvent` stands for a reader: a process that waits in the kernel until `allow` or `deny` is called
-//! with that event. If an event is dropped without a response, its reader keeps waiting, which is the safe outcome.
+//! Each `PermissionEvent` stands for a reader, which waits in the kernel until `allow` or `deny` is called with that
+//! event. If an event is dropped without a response, its reader keeps waiting, which is the safe outcome.
 //!
 //! When the last descriptor of a group is closed, the kernel lets all waiting and future readers continue
 //! (`fanotify_release`, fs/notify/fanotify/fanotify_user.c). These readers see zeros if the file is incomplete, so the

@@ -5,7 +5,7 @@
 //! - open files without ever leaving a directory,
 //! - report the type and the free space of a file system,
 //! - allocate and free the disk blocks and the page cache of a file,
-//! - set the attribute that marks a file as created by the *agent*, the ossc process that downloads a model.
+//! - set the attribute that marks a file as created by the agent.
 //!
 //! Every function returns the kernel's error unchanged. The caller adds the name of the file, and advice for the user.
 

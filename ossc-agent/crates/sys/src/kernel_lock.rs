@@ -1,9 +1,7 @@
 //! Finds, queries and removes the kernel locks of incomplete files.
 //!
-//! The agent shows a model's files while it downloads them, and blocks their readers through a fanotify group. A helper
-//! process, the *keeper*, keeps the group open while the agent restarts. If both processes die, the readers would
-//! continue and read zeros. A *kernel lock* is a set of eBPF programs that makes those reads fail instead. The crate
-//! `ossc-bpf` builds the locks.
+//! If the agent and its keeper both die, only the kernel lock keeps readers from reading zeros. The crate `ossc-bpf`
+//! builds the locks.
 //!
 //! Each lock has a directory in the bpf file system. Its programs are pinned there, which keeps them loaded. The lock
 //! works as long as that directory exists, whatever happens to the processes that created it. The directory's name

@@ -1,7 +1,6 @@
 //! Checks whether a file is open elsewhere, by requesting a lease (fcntl(2), `F_SETLEASE`).
 //!
-//! The crate `modeldir` runs this check before it empties a file. The keeper (the process that keeps readers blocked
-//! while the agent restarts) runs the check when no agent is left.
+//! The crate `modeldir` runs this check before it empties a file. The keeper runs the check when no agent is left.
 //!
 //! The kernel grants a write lease only while no other open file description of the inode exists
 //! (`check_conflicting_open`, fs/locks.c). A memory mapping keeps its description open, so mappings count too.

@@ -1,8 +1,8 @@
 //! Locks the code of this process in memory.
 //!
-//! Loading a model fills the page cache, so the kernel evicts other pages. These may include the code of the agent, the
-//! process that downloads the model. The agent then has to read its code back from the disk, and that read queues
-//! behind the writes of the model. Meanwhile, every program that waits for bytes of the model stays blocked.
+//! Loading a model fills the page cache, so the kernel evicts other pages. These may include the code of the agent.
+//! The agent then has to read its code back from the disk, and that read queues behind the writes of the model.
+//! Meanwhile, every program that waits for bytes of the model stays blocked.
 
 use std::io;
 

@@ -1,9 +1,8 @@
 //! Finds the mount through which a file was opened.
 //!
-//! ossc's fanotify listener (the crate `gate`) blocks readers until their bytes have arrived. It must treat a file
-//! specially if the file was opened through an overlay file system. An overlay opens the files of its layers through
-//! private mounts, which are in no mount table (`clone_private_mount`, fs/namespace.c). So a mount that no table lists
-//! reveals an overlay.
+//! The gate must treat a file specially if the file was opened through an overlay file system. An overlay opens the
+//! files of its layers through private mounts, which are in no mount table (`clone_private_mount`, fs/namespace.c). So
+//! a mount that no table lists reveals an overlay.
 //!
 //! This module reads the tables from /proc, because that needs neither a privilege nor a system call that containers
 //! forbid. The alternative, listing the mount namespaces with ioctl_nsfs(2), works only in the initial pid namespace.

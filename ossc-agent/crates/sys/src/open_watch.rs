@@ -1,8 +1,8 @@
 //! Reports which files were opened or closed, so that unused files can be found.
 //!
-//! The agent (the process that downloads a model) evicts model files that no program has used for a while. It learns
-//! about each use through inotify(7). Its own fanotify events also carry descriptors of these files, but those
-//! descriptors raise no inotify events, and so do not count as uses.
+//! The agent evicts model files that no program has used for a while. It learns about each use through inotify(7). Its
+//! own fanotify events also carry descriptors of these files, but those descriptors raise no inotify events, and so do
+//! not count as uses.
 //!
 //! A file that stays open for hours raises no event in that time. So the caller must also check whether the file is
 //! open now, with the module `lease`.

@@ -1,9 +1,7 @@
 //! Drops capabilities that are no longer needed, and hides secrets of the process.
 //!
-//! The *agent* is the privileged process that lets programs read a model while it is still downloading. Its fanotify
-//! listener, the *gate*, blocks each reader until the reader's bytes have arrived. Its eBPF programs, the *probes*,
-//! record file accesses. A second process, the *keeper*, keeps readers blocked while the agent restarts. Each of these
-//! parts needs only a few capabilities (capabilities(7)), and gives up the rest as soon as possible.
+//! The agent, its gate, its probes and the keeper each need only a few capabilities (capabilities(7)), and give up the
+//! rest as soon as possible.
 //!
 //! Capabilities belong to a thread, and a new thread inherits the capabilities of the thread that started it. So
 //! [`spawn`] starts each long-lived thread with only the capabilities that it needs, and the main threads call

@@ -1,7 +1,7 @@
 //! Manages the limits, descriptors, signals and priority of this process.
 //!
-//! The main user is the *agent*, the process that downloads a model. It needs far more descriptors than the usual limit
-//! allows. But it also starts the user's program, which must get the original limits back.
+//! The main user is the agent. It needs far more descriptors than the usual limit allows. But it also starts the
+//! user's program, which must get the original limits back.
 //!
 //! If the kernel refuses a new limit, the old limit stays, and the error is returned.
 

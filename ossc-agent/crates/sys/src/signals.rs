@@ -1,8 +1,7 @@
 //! Receives signals as events of an event loop.
 //!
-//! The agent (the process that downloads a model) and the tracer can both start a program of the user. They must stop
-//! on signals such as SIGTERM, and must forward other signals to that program. Their event loops receive the signals
-//! through this module.
+//! The agent and the tracer can both start a program of the user. They must stop on signals such as SIGTERM, and must
+//! forward other signals to that program. Their event loops receive the signals through this module.
 
 use std::io;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Talks to systemd when the agent runs as a service.
 //!
-//! The *agent*, the process that loads a model, reports its progress to systemd (the *service manager*). It also
-//! confirms regularly that it is still alive (sd_notify(3)).
+//! The agent reports its progress to systemd (the *service manager*). It also confirms regularly that it is still
+//! alive (sd_notify(3)).
 //!
 //! Programs that read missing bytes stay blocked only while some process has the agent's fanotify descriptor open. The
-//! agent's companion process, the *keeper*, has a copy, but both may die. So the agent also gives copies of its
-//! descriptors to the manager, which passes them to the next agent (sd_listen_fds(3)).
+//! keeper has a copy, but both may die. So the agent also gives copies of its descriptors to the manager, which passes
+//! them to the next agent (sd_listen_fds(3)).
 //!
 //! Without a service manager, the notifications do nothing. The agent never depends on an answer, so a message that
 //! cannot be sent is only logged.

@@ -1,7 +1,7 @@
 //! Mounts, resizes and unmounts a tmpfs with huge pages.
 //!
-//! The agent (the process that downloads a model) uses a tmpfs to keep a model in memory. It must tell its own mounts
-//! from those of the administrator. So it gives them the device name `ossc`, which the mount table calls the *source*.
+//! The agent uses a tmpfs to keep a model in memory. It must tell its own mounts from those of the administrator. So
+//! it gives them the device name `ossc`, which the mount table calls the *source*.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

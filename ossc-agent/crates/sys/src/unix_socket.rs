@@ -1,8 +1,8 @@
 //! Wraps Unix sockets that can pass file descriptors between processes.
 //!
-//! ossc's privileged process, the agent, hands descriptors to a helper process. The helper keeps the model's readers
-//! blocked while the agent restarts. Messages are sent whole, with descriptors attached (unix(7), `SOCK_SEQPACKET` and
-//! `SCM_RIGHTS`). The crate `modeldir` also uses this module for the sockets in a model directory.
+//! The agent hands descriptors to its keeper through such a socket. Messages are sent whole, with descriptors attached
+//! (unix(7), `SOCK_SEQPACKET` and `SCM_RIGHTS`). The crate `modeldir` also uses this module for the sockets in a model
+//! directory.
 //!
 //! The address of a Unix socket has room for only 108 bytes (`sun_path`), and a model directory's path may be longer.
 //! So the caller passes the directory as a descriptor, and the socket is reached as `/proc/self/fd/N/NAME`.

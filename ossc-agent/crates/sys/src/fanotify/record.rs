@@ -1,8 +1,8 @@
 //! Parses the records that a read from a fanotify group returns (include/uapi/linux/fanotify.h).
 //!
-//! When a process (the *reader*) accesses a guarded file, the kernel blocks the reader and queues an event. One read
-//! from the group returns a *batch* of such events, with one record for each. For any input, the parser yields a finite
-//! list of records and errors, and does not panic.
+//! When a reader accesses a guarded file, the kernel blocks the reader and queues an event. One read from the group
+//! returns a *batch* of such events, with one record for each. For any input, the parser yields a finite list of
+//! records and errors, and does not panic.
 //!
 //! A record has a fixed part, and an optional part with the byte range. A record with a malformed optional part is
 //! still yielded, because its reader stays blocked until the event is answered. The record then has no range, and

@@ -1,8 +1,7 @@
 //! Searches the machine for a model directory, by device and inode number.
 //!
-//! A *kernel lock* is a set of eBPF programs that makes accesses to a model's incomplete files fail. A lock can outlive
-//! its directory. Before such a leftover is removed, this search checks that nobody can still reach the files.
-//! Otherwise a program could read zeros in place of the missing bytes.
+//! A kernel lock can outlive its directory. Before such a leftover is removed, this search checks that nobody can
+//! still reach the files. Otherwise a program could read zeros in place of the missing bytes.
 //!
 //! The lock records only the device and the inode number of its directory. No system call finds an inode by its number
 //! on all file systems. So the search walks all mounts of the device, in the mount namespaces of all processes

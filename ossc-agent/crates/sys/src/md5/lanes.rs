@@ -2,10 +2,10 @@
 //!
 //! This is MD5's *compression function*. Names and section numbers are those of RFC 1321.
 //!
-//! Each variable of the algorithm is an array here, with one element for each message. A message's index in these
-//! arrays is its *lane*. The code is plain Rust, and the compiler turns its loops over the lanes into vector
-//! instructions. On x86, the code is compiled once for each instruction set, and the set is chosen at run time. Arm
-//! needs no such choice, because every 64-bit Arm processor has NEON.
+//! Each variable of the algorithm is an array here, with one element for each message. A message's lane is its index
+//! in these arrays. The code is plain Rust, and the compiler turns its loops over the lanes into vector instructions.
+//! On x86, the code is compiled once for each instruction set, and the set is chosen at run time. Arm needs no such
+//! choice, because every 64-bit Arm processor has NEON.
 
 use super::transpose::{self, BLOCK_WORDS, Block, Words};
 

@@ -1,6 +1,6 @@
 //! Rearranges the bytes of several messages, so that vector instructions can hash them together.
 //!
-//! MD5 reads a message in *blocks* of 16 words of 32 bits. In memory, the words of one block are adjacent. The vector
+//! MD5 reads a message in blocks of 16 words of 32 bits. In memory, the words of one block are adjacent. The vector
 //! code in the module `lanes` needs word 0 of all messages adjacent, then word 1, and so on. For messages a, b and c:
 //!
 //! ```text
@@ -9,7 +9,7 @@
 //! c0 c1 c2 ...        a2 b2 c2 ...
 //! ```
 //!
-//! This is the transposition of a matrix. The index of a message is called its *lane*.
+//! This is the transposition of a matrix. Each column is one lane.
 
 /// The bytes that MD5 processes at once.
 pub(super) const BLOCK_BYTES: usize = 64;
