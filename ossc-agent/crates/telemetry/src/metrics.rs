@@ -1,8 +1,7 @@
 //! Counters and histograms for `ossc-agent status` and Prometheus.
 //!
-//! The agent downloads a model from a server, the *store*, while programs (*readers*) already read the files. The
-//! metrics show how the requests to the store end, and how many bytes arrive through each network interface (NIC). They
-//! also show whether readers had to wait, and how many files were evicted from memory.
+//! The metrics show how the requests to the store end, and how many bytes arrive through each network interface (NIC).
+//! They also show whether readers had to wait, and how many files were evicted from memory.
 //!
 //! Clones of a counter share its value. The code that does the work updates one clone, and the crate `status` reports
 //! another. Numbers that the agent tracks anyway (blocks, files, connections) are not counted here.
