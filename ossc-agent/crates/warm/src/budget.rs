@@ -6,8 +6,8 @@
 //! While no program reads the model, only unused memory counts as free, so that no pages of other programs are
 //! evicted from the page cache.
 //!
-//! A program that reads the model (a *reader*) makes the kernel evict such pages anyway. So while there are readers,
-//! memory that the kernel can reclaim counts as free too.
+//! A reader of the model makes the kernel evict such pages anyway. So while there are readers, memory that the kernel
+//! can reclaim counts as free too.
 //!
 //! That memory must hold everything from the reader's position up to the new piece. Otherwise the new piece would push
 //! out data that the reader needs sooner.

@@ -3,9 +3,9 @@
 //! A program that maps its model reads it through sequential page faults. These faults reach only a fraction of the
 //! throughput that the disk delivers with parallel reads.
 //!
-//! ossc knows the order in which the program will read the model. This order is called the *plan*, and a process that
-//! reads the model is called a *reader*. This crate follows the plan with parallel requests, and starts with the data
-//! that a reader needs next. The number of requests adapts to the throughput of the disk.
+//! The [plan](ossc_order::Plan) gives the order in which the program will read the model. This crate follows it with
+//! parallel requests, and starts with the data that a reader needs next. The number of requests adapts to the
+//! throughput of the disk.
 //!
 //! The warming normally uses only free memory. It evicts other cached data only for data that a reader will need soon,
 //! because the reader would cause that eviction anyway.
@@ -16,8 +16,7 @@
 //!
 //! Files are read in *pieces* of a fixed size. Each worker thread reads one piece at a time.
 //!
-//! The command `ossc-agent warm` starts the warming. So does the agent (ossc's process that loads a model), if the
-//! model's files are already complete.
+//! The command `ossc-agent warm` starts the warming. So does the agent, if the model's files are already complete.
 //!
 //! The module [`start`] has a separate job. It reads ahead the files of the program itself, such as its libraries.
 

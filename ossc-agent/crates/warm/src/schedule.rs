@@ -1,8 +1,7 @@
 //! Decides in which order the pieces of files are read ahead into the page cache.
 //!
-//! Model files on a disk are read into memory before a program (a *reader*) needs them. The files are divided into
-//! *pieces* of equal size. The pieces are sorted by the *plan*, which lists ranges in the order in which readers are
-//! expected to need them. Pieces outside of the plan follow, sorted by file and offset.
+//! Model files on a disk are read into memory before a reader needs them. Their pieces are sorted by the
+//! [plan](ossc_order::Plan). Pieces outside of the plan follow, sorted by file and offset.
 //!
 //! The search for the next piece does not start at the beginning of that order, but at the place that a reader has
 //! currently reached. So the data that the reader needs next is read first, and the data that the reader has already

@@ -1,8 +1,8 @@
 //! Records which files a program reads during startup, and prefetches them next time.
 //!
-//! These files are the program's own, such as its libraries and Python modules, and not those of its model. The list of
-//! what the program read is called a *record*. At the next start, the module `replay` reads the recorded bytes into the
-//! page cache ahead of the program. None of this needs privileges.
+//! These files are the program's own, such as its libraries and Python modules, and not those of its model. What the
+//! program read is kept in a [record](ossc_order::StartRecord). At the next start, the module `replay` reads the
+//! recorded bytes into the page cache ahead of the program. None of this needs privileges.
 //!
 //! A record is filled in two ways:
 //!
@@ -155,7 +155,7 @@ impl Processes {
             }
             has_live_process = true;
 
-            // The touched bytes are reported in *grains*, which are pieces of 128 KiB.
+            // The touched bytes are reported in grains.
             let Ok(mappings) = procfs::touched_code(pid, StartRecord::GRAIN) else { continue };
             // The mappings are sorted by address, and later libraries are mapped at lower addresses. So going through
             // them backwards gives the order in which they were loaded.

@@ -10,7 +10,7 @@
 //!
 //! An event does not say which process caused it, so reads of other programs in these folders are recorded too. An
 //! event does not say which bytes were read either, so the watcher assumes the beginning of the file. It records up to
-//! 1 MiB of each file, in pieces of 128 KiB that are called *grains*.
+//! 1 MiB of each file, in [grains](ossc_order::StartRecord).
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;

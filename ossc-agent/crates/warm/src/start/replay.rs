@@ -1,10 +1,8 @@
 //! Prefetches the files that a program read during its previous startup, and records this startup.
 //!
 //! An inference engine reads thousands of its own files at startup, such as libraries and Python modules. On a cold
-//! disk, it waits for each file in turn. So ossc saves a *record* of these reads. At the next startup, ossc *replays*
-//! the record: several threads read the same bytes into the page cache ahead of the program.
-//!
-//! A record is a sequence of *steps*. Each step names a file and one piece of 128 KiB (a *grain*) in that file.
+//! disk, it waits for each file in turn. So ossc saves a [record](ossc_order::StartRecord) of these reads. At the next
+//! startup, ossc *replays* the record: several threads read the same bytes into the page cache ahead of the program.
 //!
 //! The record may no longer match the program, so the program's progress limits the replay. The first 1,000 steps (the
 //! *window*) are read without waiting. After that, each recorded step that the program accesses allows four more steps
