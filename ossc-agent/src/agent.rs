@@ -1,10 +1,9 @@
 //! Starts, runs and stops the agent, which lets programs read a model during its download.
 //!
-//! One such download is a *load*. `cli` calls [`run`] with a validated config. That function builds every part, runs
-//! one event loop, and then shuts the parts down. This module decides only the order of the steps.
+//! `cli` calls [`run`] with a validated config. That function builds every part, runs one event loop, and then shuts
+//! the parts down. This module decides only the order of the steps.
 //!
-//! Two parts protect the processes that read the model. The *gate* is a fanotify listener that blocks a reader until
-//! its bytes have arrived. The *keeper* is a second process that keeps readers blocked while the agent restarts.
+//! Two parts protect the readers: the [gate](ossc_gate), and the [keeper](ossc_keeper) while the agent restarts.
 //!
 //! The order of the steps keeps readers from seeing holes, which are bytes that are not fetched yet and read as zeros.
 //! Files are created hidden, then marked with fanotify for the gate, and only then made visible. Before the first mark,

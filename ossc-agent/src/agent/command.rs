@@ -1,15 +1,14 @@
 //! Starts the user's program, forwards signals to it, and waits for its exit.
 //!
-//! The *agent* is the process that downloads a model, and that download is the *load*. The user may give the agent a
-//! command, the PROGRAM, which starts while the load is still running. If the program leaves processes behind that may
-//! read the model, the load continues for those processes.
+//! The user may give the agent a command, the *PROGRAM*, which starts while the load is still running. If the program
+//! leaves processes behind that may read the model, the load continues for those processes.
 //!
-//! With `run --sudo`, the agent runs as root, but the program must not. So the user's unprivileged `run` process, the
-//! *launcher*, starts the program. The agent writes a line to the launcher when the files are visible, and the launcher
-//! sends back the program's exit status.
+//! With `run --sudo`, the agent runs as root, but the program must not. So the [launcher](super::launcher) starts the
+//! program. The agent writes a line to the launcher when the files are visible, and the launcher sends back the
+//! program's exit status.
 //!
-//! The agent observes the program's file accesses with eBPF programs, but does not wait until these are attached. Until
-//! then, only the agent's fanotify listener (the *gate*) reports the accesses to incomplete files.
+//! The agent observes the program's file accesses with the [probes](ossc_bpf), but does not wait until these are
+//! attached. Until then, only the [gate](ossc_gate) reports the accesses to incomplete files.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -221,8 +220,7 @@ impl<'a> LoadCommand<'a> {
         }
 
         let config = self.config;
-        // Another `ossc-agent run` for the same model may have *joined* this load. Its program then needs the model
-        // too.
+        // Another `ossc-agent run` for the same model may have joined this load. Its program then needs the model too.
         let may_be_joined = (is_awaited || config.in_memory) && is_started_by_run(config);
         let known = Evidence {
             has_returned_paths: !is_complete && self.has_promised_model(),

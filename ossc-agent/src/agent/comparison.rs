@@ -1,7 +1,7 @@
 //! Checks by checksum whether files that other programs wrote equal the model's files.
 //!
-//! The agent (the process that loads the model) may find a file in the model directory that it did not write, or that
-//! has changed since. Such a file is *unproven* until it is compared with its *object*, the file in the source.
+//! The agent may find a file in the model directory that it did not write, or that has changed since. Such a file is
+//! *unproven* until it is compared with its [object](ossc_base::Object).
 //!
 //! A thread compares these files while the model is already visible. A process that reads an unproven file is blocked
 //! until that file is compared, so files with blocked readers come first.
@@ -57,7 +57,7 @@ impl Comparison {
         comparison.left.store(files.len(), Relaxed);
         let state = Arc::clone(&comparison);
         let fetcher = fetcher.clone();
-        // The gate is the part of the agent that blocks readers. Its metrics tell which files have blocked readers.
+        // The gate's metrics tell which files have blocked readers.
         let gate = protection.gate().metrics();
         let compare = move || state.compare_all(files, &fetcher, &gate, &events);
         let started = privileges::spawn("ossc-compare", privileges::AGENT, compare);

@@ -1,11 +1,9 @@
 //! Decides whether any program still needs a running download.
 //!
-//! The user asks ossc to start a command, the *PROGRAM*, while ossc downloads the model. That download is called the
-//! *load*. The PROGRAM may be a script that starts a server in the background and exits at once. If the load ended with
-//! the script, the server would never get its model.
+//! The PROGRAM may be a script that starts a server in the background and exits at once. If the load ended with the
+//! script, the server would never get its model.
 //!
-//! So [`Evidence::need`] looks for three kinds of processes. Both the agent (the privileged service) and the
-//! unprivileged downloader of `ossc-agent run` call it.
+//! So [`Evidence::need`] looks for three kinds of processes. Both the agent and the downloader call it.
 //! - The PROGRAM's descendants. The agent adopts them as its children (`PR_SET_CHILD_SUBREAPER`). The downloader gives
 //!   them a pipe instead, which stays open until the last descendant exits.
 //! - The program of another `ossc-agent run`. That program *joins* the load by inheriting a shared flock(2) on the
@@ -210,8 +208,7 @@ pub(super) fn adopt_orphans() {
 
 /// Reaps the adopted processes that exited.
 ///
-/// The PROGRAM and the keeper (the process that keeps readers blocked while the agent restarts) are not reaped, because
-/// other threads wait for them.
+/// The PROGRAM and the keeper are not reaped, because other threads wait for them.
 pub(super) fn reap_orphans(command: Option<u32>) {
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG;
     while let Ok(WaitStatus::Exited(pid, _) | WaitStatus::Signaled(pid, ..)) =

@@ -1,7 +1,7 @@
 //! Keeps a model in memory by mounting a tmpfs at its directory.
 //!
-//! The *agent* is this process, which downloads the model. If the directory is already on a tmpfs, the agent uses that.
-//! Otherwise it mounts one, and unmounts it when the model is no longer needed.
+//! If the directory is already on a tmpfs, the agent uses that. Otherwise it mounts one, and unmounts it when the
+//! model is no longer needed.
 //!
 //! The tmpfs is sized to the available memory. That way, the download's usual check for free disk space also catches a
 //! model that does not fit into memory.
@@ -23,8 +23,8 @@ use ossc_sys::{memory, tmpfs};
 const RESERVE_DIVISOR: u64 = 20;
 /// The minimum size of the tmpfs in bytes. The size must not be 0, which tmpfs takes to mean no limit.
 const MIN_SIZE: u64 = 1 << 20;
-/// How long to retry an unmount. The first attempts may fail because a helper process of the agent (the keeper) has not
-/// exited yet, and still has files open.
+/// How long to retry an unmount. The first attempts may fail because the keeper has not exited yet, and still has
+/// files open.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 

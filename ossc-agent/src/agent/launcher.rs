@@ -1,8 +1,7 @@
 //! Defines what passes between the launcher of `ossc-agent run` and its agent.
 //!
-//! The user starts `ossc-agent run -- PROGRAM`. That process is the *launcher*. It starts an *agent*, which downloads
-//! the model. With `--sudo`, the agent is a separate process that runs as root, while the launcher starts the program
-//! as the user.
+//! The user starts `ossc-agent run -- PROGRAM`. That process is the *launcher*. It starts an agent. With `--sudo`, the
+//! agent is a separate process that runs as root, while the launcher starts the program as the user.
 
 use ossc_base::env_vars::{self, internal};
 use ossc_load::SourceAnswer;

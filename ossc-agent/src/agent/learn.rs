@@ -1,15 +1,14 @@
 //! Learns the order in which readers access the model, and prefetches in this order.
 //!
 //! A program reads its model in much the same order at every start. If ossc downloads the bytes in that order, the
-//! program waits less. So [`AccessLearner`] records the accesses during one download (a *load*), and prefetches what
-//! the reader is likely to need next.
+//! program waits less. So [`AccessLearner`] records the accesses during one load, and prefetches what the reader is
+//! likely to need next.
 //!
-//! The recording of one load is a *run*. The module `load` saves the run when the model is complete, and again at exit.
-//! The next load merges the saved runs into one list of byte ranges. That list is the *learned order*, which the code
-//! calls the *plan*. A node without runs of its own uses the runs of other nodes (`shared_order`).
+//! The module `load` saves the recorded [run](ossc_order::Run) when the model is complete, and again at exit. The next
+//! load merges the saved runs into the *learned order*, which is its [plan](ossc_order::Plan). A node without runs of
+//! its own uses the runs of other nodes (`shared_order`).
 //!
-//! Two threads report accesses. One serves the *gate*, the fanotify listener that blocks readers until their bytes have
-//! arrived. The other serves the *probes*, the eBPF programs that observe file accesses.
+//! Two threads report accesses. One serves the [gate](ossc_gate), and the other serves the [probes](ossc_bpf).
 //!
 //! If a learned order cannot be read or saved, the error is only logged, because the load works without the order.
 

@@ -1,11 +1,8 @@
 //! Runs the agent's event loop, from visible files to the end of the download.
 //!
-//! The *agent* is ossc's privileged process, and a *load* is its download of one model. When this loop begins, the
-//! model's files already exist, but most of their bytes are missing. The loop starts the user's command (the
-//! *PROGRAM*), if there is one, and decides when the load ends. Three other parts run beside the loop:
-//! - The *gate* is the fanotify listener that blocks readers until their bytes have arrived.
-//! - The *keeper* is a process that keeps readers blocked while the agent restarts.
-//! - The *probes* are eBPF programs that observe which bytes the readers access.
+//! When this loop begins, the model's files already exist, but most of their bytes are missing. The loop starts the
+//! [PROGRAM](super::command), if there is one, and decides when the load ends. Three other parts run beside the loop:
+//! the [gate](ossc_gate), the [keeper](ossc_keeper) and the [probes](ossc_bpf).
 //!
 //! The submodule `events` handles each event, such as a fetched file or a signal. The submodule `end` shuts the parts
 //! down in the right order.

@@ -1,8 +1,7 @@
 //! The components that the agent runs beside a download.
 //!
-//! The *agent* shows a model's files at once, and downloads their bytes while programs (*readers*) already use them.
-//! Beside the download itself, it must block readers, observe them, and answer status requests. The module `startup`
-//! creates the components for that, and hands them to the module `load` in this struct.
+//! Beside the download itself, the agent must hold readers, observe them, and answer status requests. The module
+//! `startup` creates the components for that, and hands them to the module `load` in this struct.
 
 use std::fs::File;
 use std::net::TcpListener;

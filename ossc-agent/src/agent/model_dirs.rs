@@ -1,12 +1,12 @@
 //! Keeps programs from reading incomplete files after the machine was reset.
 //!
-//! An incomplete file already has its final name and size, and its missing bytes read as zeros. Normally the agent (the
-//! process that downloads the model) blocks the readers of such a file. While the agent restarts, its helper process,
-//! the *keeper*, does so. After a reset of the machine, neither is running.
+//! An incomplete file already has its final name and size, and its missing bytes read as zeros. Normally the agent
+//! blocks the readers of such a file. While the agent restarts, its [keeper](ossc_keeper) does so. After a reset of
+//! the machine, neither is running.
 //!
 //! So the agent keeps a list of its model directories on disks, by default in `/var/lib/ossc/model-dirs`. It lists a
-//! directory before any incomplete file is visible there. Early at boot, `ossc-agent hide` then *hides* the incomplete
-//! files of all listed directories: it removes their names, but keeps their bytes.
+//! directory before any incomplete file is visible there. Early at boot, `ossc-agent hide` then hides the incomplete
+//! files of all listed directories.
 
 use std::fs::{self, File};
 use std::io;

@@ -3,8 +3,8 @@
 //! The crate `load` calls a `Monitor` at each stage of a download. The monitor draws the progress bar, and runs the
 //! server that answers requests for status and metrics. None of these reports needs privileges.
 //!
-//! The *agent* is the privileged loader, which lets programs read a model during its download. It has its own reports,
-//! and uses a `Monitor` only earlier, while it unpacks the layers of an OCI (container) image.
+//! The agent has its own reports, and uses a `Monitor` only earlier, while it unpacks the layers of an OCI (container)
+//! image.
 
 use std::net::TcpListener;
 use std::ops::ControlFlow;

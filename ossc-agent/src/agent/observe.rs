@@ -1,6 +1,6 @@
 //! Starts the eBPF programs that observe how programs read the model's files.
 //!
-//! These programs are the *probes*. They report each access to the *learner*, which records the order in which blocks
+//! The [probes](ossc_bpf) report each access to the [learner](super::learn), which records the order in which blocks
 //! are read. A later load can then download the blocks in that order.
 //!
 //! A load works without the probes, so a failure is only logged. The probes are detached when they can reveal nothing

@@ -1,12 +1,10 @@
 //! Keeps processes from reading the missing bytes of incomplete files, even if the agent dies.
 //!
-//! The *agent*, this process, makes a model's files visible while it is still downloading them. An unprotected reader
-//! would get zeros. So the agent's fanotify listener, the *gate*, *holds* each reader: it keeps the reader blocked in
-//! open(2) or read(2) until the bytes have arrived.
+//! The agent makes a model's files visible while it is still downloading them. An unprotected reader would get zeros.
+//! So the [gate](ossc_gate) holds each reader in open(2) or read(2) until the bytes have arrived.
 //!
-//! The kernel releases all readers when the gate's last descriptor closes. So a second process, the *keeper*, has
-//! copies of the descriptors, and systemd can store further copies. The last resort is the *kernel lock*, a set of eBPF
-//! programs that fail reads of incomplete files.
+//! The kernel releases all readers when the gate's last descriptor closes. So the [keeper](ossc_keeper) has copies of
+//! the descriptors, and systemd can store further copies. The last resort is the [kernel lock](ossc_bpf::lock).
 //!
 //! These four *holders* are started together before the first file is visible, or taken over together from an agent
 //! that died. The keeper receives its copies before the gate watches any file, so the agent is never the only holder of
@@ -94,10 +92,9 @@ impl ReaderProtection {
         let capacity = Capacity::for_process()?;
         let is_takeover = inherited.is_some();
 
-        // An agent that gives up *hides* its incomplete files: it removes their names. If the agent runs in a
-        // container, readers in other containers have mounted the directory, and keep that mount when they restart.
-        // They would take the remaining files for the whole model. So enable placeholders: links that keep the names of
-        // hidden files, but cannot be opened.
+        // An agent that gives up hides its incomplete files. If the agent runs in a container, readers in other
+        // containers have mounted the directory, and keep that mount when they restart. They would take the remaining
+        // files for the whole model. So enable placeholders, which keep the names of the hidden files.
         //
         // The cache of a model hub (`moves_files`) needs no placeholders, because the hub's client fetches the files
         // that the cache lacks.

@@ -1,16 +1,15 @@
 //! Restarts the agent in the same process when a model file has to be replaced.
 //!
-//! The agent downloads a model, and blocks the programs that read missing bytes. Sometimes it finds that an object has
-//! changed in the store, or that an existing file differs from its object. Only the agent's startup code can replace a
-//! file, so the agent executes its own command line again.
+//! Sometimes the agent finds that an object has changed in the store, or that an existing file differs from its
+//! object. Only the agent's startup code can replace a file, so the agent executes its own command line again.
 //!
 //! The restart loses little:
 //!
-//! - A second process, the *keeper*, keeps the readers blocked meanwhile, as it would after a crash. Only the readers
-//!   of the replaced file get an error.
+//! - The [keeper](ossc_keeper) keeps the readers blocked meanwhile, as it would after a crash. Only the readers of the
+//!   replaced file get an error.
 //! - Blocks that are recorded as downloaded are not fetched again.
-//! - If the agent has started a command for the user (the PROGRAM), that command keeps running. The restarted agent
-//!   waits for it by its process id.
+//! - If the agent has started a [PROGRAM](super::command), that program keeps running. The restarted agent waits for
+//!   it by its process id.
 
 use std::time::Duration;
 

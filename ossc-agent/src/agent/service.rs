@@ -1,15 +1,14 @@
 //! Integrates the agent with a service manager such as systemd.
 //!
-//! The *agent* downloads a model, and uses fanotify to block each reading process until its bytes have arrived. These
-//! *readers* stay blocked only as long as some process keeps the fanotify descriptor open. A helper process, the
-//! *keeper*, has a copy in case the agent dies.
+//! Readers stay held only as long as some process keeps the [gate](ossc_gate)'s fanotify descriptor open. The
+//! [keeper](ossc_keeper) has a copy in case the agent dies.
 //!
 //! The service manager stores another copy (`FDSTORE=1`), so readers stay blocked for a limited time even if both
 //! processes die. The agent also reports its progress to the manager. `ossc_sys::systemd` implements the protocol.
 //!
 //! The manager stores each descriptor under a name:
-//! - `ossc-group-DEV-INO` is the fanotify *group*. The numbers are the device and inode of the model directory.
-//! - `ossc-record` is the *record*, which lists the fanotify events that are not answered yet.
+//! - `ossc-group-DEV-INO` is the fanotify group. The numbers are the device and inode of the model directory.
+//! - `ossc-record` is the [record](ossc_keeper::PendingEvents) of the fanotify events that are not answered yet.
 //! - `ossc-file-DEV-INO` is an incomplete file, with its own device and inode.
 //!
 //! The group and the record are enough to keep readers blocked. The manager stores only a limited number of

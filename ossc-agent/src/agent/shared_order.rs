@@ -1,11 +1,10 @@
 //! Fetches the read orders that other nodes learned.
 //!
-//! A *read order* lists the ranges of a model in the order in which a program has read them. A download in that order
-//! lets the program start sooner. But most downloads are the first of their model on the node, so the node has no order
-//! of its own.
+//! A download in the order in which a program reads the model lets the program start sooner. But most downloads are
+//! the first of their model on the node, so the node has no order of its own.
 //!
-//! Other nodes provide their orders in two ways: in an object beside the model in the bucket, or directly as *peers*
-//! (nodes that share blocks). The module `learn` validates and uses the orders. The download does not wait for them.
+//! Other nodes provide their orders in two ways: in an object beside the model in the bucket, or directly as
+//! [peers](ossc_peer). The module `learn` validates and uses the orders. The download does not wait for them.
 
 use std::sync::Arc;
 use std::time::Duration;

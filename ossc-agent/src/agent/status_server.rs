@@ -1,8 +1,8 @@
-//! Starts the server that reports the progress of a model's download (a *load*).
+//! Starts the server that reports the progress of a load.
 //!
 //! The server answers `ossc-agent status`, and serves HTTP if a TCP port is configured. It runs in three situations:
-//! - In the *agent*, the privileged process that makes files visible before they are complete.
-//! - In a plain *download*, which has no privileges.
+//! - In the agent.
+//! - In a plain download, which has no privileges.
 //! - In either of the two, while the layers of a container image are unpacked.
 //!
 //! This module collects what the server needs: the components whose state it shows, the accepted host names, and the

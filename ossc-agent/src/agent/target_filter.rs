@@ -1,12 +1,12 @@
 //! Selects the processes from which the agent learns the read order.
 //!
 //! The agent records the order in which a program reads the model, so that later downloads can fetch the bytes in that
-//! order. Reads by other programs would spoil the record. So the user names the *targets* with `--pid` or `--cgroup`.
-//! The descendants of a target are targets too.
+//! order. Reads by other programs would spoil the record. So the user names the [targets](ossc_bpf::Targets) with
+//! `--pid` or `--cgroup`. The descendants of a target are targets too.
 //!
-//! The agent learns about reads from two sources. Its eBPF programs select the targets in the kernel, and need no
-//! filter here. But the gate (the fanotify listener that blocks readers) sees every reader. So the gate's reports pass
-//! through this filter, which reads /proc once for each process.
+//! The agent learns about reads from two sources. The [probes](ossc_bpf) select the targets in the kernel, and need no
+//! filter here. But the [gate](ossc_gate) sees every reader. So the gate's reports pass through this filter, which
+//! reads /proc once for each process.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

@@ -3,9 +3,9 @@
 //! The audit log records the requests to the store that has the model. The trace consists of spans that are sent to an
 //! OpenTelemetry collector.
 //!
-//! The agent (the process that downloads the model) reopens its log files on SIGHUP, so that they can be rotated. It
-//! installs the handler as soon as it starts, because the signal's default action would kill the process.
-//! Independently, the module `load` forwards SIGHUP to the user's program, if the agent started one.
+//! The agent reopens its log files on SIGHUP, so that they can be rotated. It installs the handler as soon as it
+//! starts, because the signal's default action would kill the process. Independently, the module `load` forwards
+//! SIGHUP to the user's program, if the agent started one.
 
 use std::sync::Arc;
 use std::time::Duration;

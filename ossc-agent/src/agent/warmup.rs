@@ -1,8 +1,7 @@
 //! Reads model files that are already on the disk into the page cache.
 //!
-//! When the agent starts to download a model (a *load*), some files may be complete from an earlier run. The agent
-//! reads these files in the background, which is called *warming*. A program then finds them in memory, and does not
-//! have to wait for the disk.
+//! When the agent starts a load, some files may be complete from an earlier run. The agent [warms](ossc_warm) these
+//! files in the background. A program then finds them in memory, and does not have to wait for the disk.
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};

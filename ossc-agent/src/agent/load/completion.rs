@@ -1,8 +1,8 @@
 //! Decides whether the agent has finished downloading a model, and runs the final steps.
 //!
-//! The download, called the *load*, is *complete* once every file has arrived and is verified. Even with
-//! `--exit-when-complete`, the agent does not exit at once. It may still have to copy a model from memory to the disk,
-//! or to serve blocks to other nodes (peers). Only then is the load *finished*.
+//! A load is *complete* once every file has arrived and is verified. Even with `--exit-when-complete`, the agent does
+//! not exit at once. It may still have to copy a model from memory to the disk, or to serve blocks to
+//! [peers](ossc_peer). Only then is the load *finished*.
 
 use std::time::{Duration, Instant};
 
@@ -64,8 +64,8 @@ impl AgentLoop<'_> {
 
     /// Checks that the source has not changed during an update, and sets `refusal` if the check fails.
     ///
-    /// An *update* is a load that replaces another version of the model. If an upload was still running when the source
-    /// was first listed, the load may have a mix of two versions. A second listing reveals that.
+    /// If an upload was still running when the source was first listed, an update may have a mix of two versions. A
+    /// second listing reveals that.
     pub(super) async fn check_source(&mut self) {
         if let Some(client) = self.parts.source.take() {
             self.refusal = update::check_shown(self.config, &client, &self.load.model).await.err();

@@ -1,11 +1,11 @@
-//! Shuts down the agent's download of a model (its *load*), without exposing missing bytes.
+//! Shuts down the agent's load, without exposing missing bytes.
 //!
-//! During a load, the model's files are visible but incomplete. The agent's *gate*, a fanotify listener, blocks each
-//! process that reads missing bytes. If the agent simply exited, these *readers* would continue and see zeros. So an
-//! incomplete load ends in one of two ways:
-//! - The agent *hands over* the readers to the *keeper*. This companion process keeps them blocked until the next agent
-//!   takes over.
-//! - The agent *hides* the incomplete files by removing their names from the model directory, and fails the reads.
+//! During a load, the model's files are visible but incomplete. The [gate](ossc_gate) holds the readers of missing
+//! bytes. If the agent simply exited, these readers would continue and see zeros. So an incomplete load ends in one of
+//! two ways:
+//! - The agent *hands over* the readers to the [keeper](ossc_keeper), which keeps them held until the next agent takes
+//!   over.
+//! - The agent hides the incomplete files, and fails the reads.
 //!
 //! A handover needs a keeper that outlives the agent. Without such a keeper, the agent is the *last holder* of the
 //! readers, and must take the second way.

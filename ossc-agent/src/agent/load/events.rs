@@ -1,17 +1,13 @@
-//! Event handlers of the agent, the process that downloads a model.
+//! Event handlers of the agent.
 //!
-//! Programs may open the model's files before the download is complete. These *readers* must never see missing bytes:
+//! Readers must never see missing bytes. The [gate](ossc_gate) holds each read until its bytes have arrived, or fails
+//! it if they never will. The [keeper](ossc_keeper) keeps the reads held while the agent restarts.
 //!
-//! - The *gate*, a fanotify listener, blocks each read until its bytes have arrived. If they never will, the gate
-//!   *fails* the reader: the read returns an error.
-//! - The *keeper*, a separate process, keeps the reads blocked while the agent restarts.
+//! The agent also learns in which order the model is read, so that the next download can fetch it in that order. The
+//! [probes](ossc_bpf) observe the reads, and the [learner](crate::agent::learn) records them.
 //!
-//! The agent also learns in which order the model is read, so that the next download can fetch it in that order. eBPF
-//! *probes* observe the reads, and the *learner* records them.
-//!
-//! Files are downloaded into the model directory. For a model from a hub such as Hugging Face, they are then *placed*:
-//! moved into the cache directory where the hub's client library expects them. A file may later be *evicted*, which
-//! frees its space until it is needed and downloaded again.
+//! Files are downloaded into the model directory. For a model from a hub, they are then [placed](super::placement) in
+//! the hub's cache. A file may later be [evicted](crate::agent::evictor), and is downloaded again when it is needed.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

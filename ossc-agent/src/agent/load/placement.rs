@@ -1,7 +1,7 @@
 //! Moves complete files into the cache of a model hub's client library.
 //!
-//! A program such as vLLM gets its model through a *hub client*, such as `huggingface_hub`, which looks in its own
-//! cache. The agent downloads the files into a separate model directory. Meanwhile the cache has links to them.
+//! A program such as vLLM gets its model through the hub's client, which looks in its own cache. The agent downloads
+//! the files into a separate model directory. Meanwhile the cache has links to them.
 //!
 //! To *place* a complete file is to give it its name in the client's cache. To *unstage* the file is to remove its name
 //! in the model directory.

@@ -1,8 +1,7 @@
 //! Starts the agent's status server, through which operators watch and control a load.
 //!
-//! The agent is the process that downloads a model while programs already read it. A plain download has a status server
-//! too. The agent's server also shows the blocked readers, the predictions of their next reads, and the evictions
-//! (files whose data was dropped to save memory).
+//! A plain download has a status server too. The agent's server also shows the blocked readers, the predictions of
+//! their next reads, and the evictions.
 
 use std::sync::Arc;
 

@@ -1,9 +1,8 @@
 //! Locks the incomplete files of a load in the kernel.
 //!
-//! Normally, the *gate* (the agent's fanotify listener) *holds* a reader: it blocks the reader until its bytes have
-//! arrived. While the agent restarts, its *keeper* process holds the readers. If both processes are gone, readers would
-//! see zeros. The *kernel lock* is a set of eBPF programs that give them an error instead. The lock exists while there
-//! are incomplete files.
+//! Normally, the [gate](ossc_gate) holds the readers, or the [keeper](ossc_keeper) while the agent restarts. If both
+//! processes are gone, the [kernel lock](ossc_bpf::lock) gives readers an error in place of zeros. The lock exists
+//! while there are incomplete files.
 //!
 //! On older kernels, the gate normally holds open(2) until the file is complete, because it cannot hold mmap(2) there.
 //! The lock allows an exception for programs that are expected to read a file without mapping it (see `read_only`).
@@ -200,8 +199,8 @@ impl FileLock {
 
     /// Attaches a lock under which the gate can hold single reads.
     ///
-    /// The reads of some descriptors are *silent*: they cause no fanotify event, so the gate cannot hold them. The lock
-    /// must refuse such reads. It learns to recognize them from one sample descriptor of each kind.
+    /// The reads of silent descriptors cause no fanotify event, so the gate cannot hold them. The lock must refuse
+    /// such reads. It learns to recognize them from one sample descriptor of each kind.
     fn attach_for_reads(&self) -> Result<KernelLock, Box<dyn std::error::Error>> {
         let (held, silent) = ossc_gate::probe_fds(&self.model_dir)?;
         let lock = KernelLock::new(&self.model_dir, self.group.as_fd(), HeldCalls::OpensAndReads)?;
