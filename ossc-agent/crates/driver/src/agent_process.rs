@@ -1,10 +1,9 @@
 //! Runs the child process that downloads one model for the CSI driver, and restarts it.
 //!
-//! The driver provides models to Kubernetes pods. It stores each version of a model in a directory, called a *copy*.
-//! Each copy has an *agent*, which downloads the files. Pods may start meanwhile, because the agent blocks each read
-//! until its bytes have arrived.
+//! Each [copy](crate::model_copy) has an agent, which downloads the files. Pods may start meanwhile, because the agent
+//! blocks each read until its bytes have arrived.
 //!
-//! The driver's direct child is `ossc-agent supervise`, and that *supervisor* starts the agent. An agent in a container
+//! The driver's direct child is `ossc-agent supervise`, and that supervisor starts the agent. An agent in a container
 //! of its own is started in the same way, so readers are protected alike in both cases.
 
 use std::cell::{Cell, RefCell};

@@ -1,8 +1,7 @@
 //! Reads what a pod's volume asks for, and applies the administrator's limits.
 //!
 //! A pod requests a model with a CSI volume, such as `volumeAttributes: {from: hf://ORG/NAME}`. The volume may name a
-//! secret with the credentials (*keys*) for the *store*, the server that has the model. The CSI driver turns both into
-//! the settings of an *agent*, the process that downloads the model.
+//! secret with the [keys](crate::agent_spec) for the store. The CSI driver turns both into the settings of an agent.
 //!
 //! Anyone who can create a pod can choose the attributes and the secret. The administrator configures the driver
 //! through the values of its Helm chart. Unless these values allow more, a volume is limited in three ways:

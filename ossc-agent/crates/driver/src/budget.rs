@@ -1,8 +1,7 @@
 //! Computes how much disk and memory cached models may use, and how many to evict.
 //!
-//! ossc's CSI driver keeps models on each Kubernetes node. A *copy* is a directory with one version of a model. A copy
-//! stays after its last pod has gone, until the space is needed. Three limits apply to the copies on one disk, or in
-//! memory:
+//! A [copy](crate::model_copy) stays after its last pod has gone, until the space is needed. Three limits apply to the
+//! copies on one disk, or in memory:
 //! - The *budget* is the maximum total size of the copies.
 //! - The *reserve* is free space that the driver tries to keep, by evicting unused copies. If evictions do not free
 //!   enough, a new copy may use the reserve.

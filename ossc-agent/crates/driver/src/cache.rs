@@ -1,9 +1,8 @@
 //! Manages the models that the CSI driver stores on a Kubernetes node.
 //!
-//! When a pod needs a model as a volume, the kubelet calls the driver, and names the *target path* at which to mount
-//! the volume. The driver mounts a *copy* there, which is a directory with one version of the model. A child process,
-//! the copy's *agent*, downloads the files and serves them to other nodes. The Helm *chart* that installs the driver
-//! can also list models to download in advance.
+//! When a pod needs a model as a volume, the kubelet calls the driver, and names the target path at which to mount the
+//! volume. The driver mounts a [copy](crate::model_copy) there. The copy's agent downloads the files and serves them to
+//! other nodes. The Helm chart that installs the driver can also list models to download in advance.
 //!
 //! This module chooses the copy for each volume, and starts and stops the agents. Copies are stored in a *place*, which
 //! is a folder on a disk or the memory. If a place is full, the least recently used copies are evicted.
@@ -683,9 +682,9 @@ impl Cache {
         for entry in entries {
             let record = entry.copy.record();
             if record.percent < 100 {
-                // Cancel the download before stopping the agent. After a mere SIGTERM, a helper process (the keeper)
-                // would hold the incomplete files open for the next agent, so their space would not be freed. The
-                // request fails if no agent runs, and there is nothing to cancel then.
+                // Cancel the download before stopping the agent. After a mere SIGTERM, the keeper would hold the
+                // incomplete files open for the next agent, so their space would not be freed. The request fails if no
+                // agent runs, and there is nothing to cancel then.
                 ossc_status::Client::new(&record.dir).cancel().await.ok();
             }
             entry.stop_agent().await;

@@ -1,8 +1,8 @@
 //! Remembers which credentials a store has accepted, for outages and repeated mounts.
 //!
-//! The Kubernetes volume driver shares one copy of a model among the pods of a node. Before a pod may mount the copy,
-//! the module `admission` checks that the pod's credentials (its *keys*) can read the model in the store. A *grant*
-//! records such a successful check.
+//! The driver shares one [copy](crate::model_copy) of a model among the pods of a node. Before a pod may mount the
+//! copy, the module `admission` checks that the pod's [keys](crate::agent_spec) can read the model in the store. A
+//! *grant* records such a successful check.
 //!
 //! During an outage of the store, a grant lets a pod mount a model that is already on the node. At other times, a grant
 //! spares the driver from checking each file again.

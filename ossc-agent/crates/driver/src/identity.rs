@@ -6,8 +6,7 @@
 //! 1. The kubelet passes a token of the pod's service account to the driver. It repeats the call after the volume is
 //!    mounted, so the driver keeps receiving fresh tokens (kubernetes-csi.github.io/docs/token-requests.html).
 //! 2. The driver stores the token in a file in memory.
-//! 3. The *agent*, which is the process that downloads the model, exchanges the token for temporary credentials. It
-//!    reads the file again for each renewal.
+//! 3. The agent exchanges the token for temporary credentials. It reads the file again for each renewal.
 //!
 //! The account's annotations name the cloud role to assume, just as they do for an ordinary pod. The cloud decides
 //! whether the account may assume that role.

@@ -1,12 +1,12 @@
 //! The Kubernetes volume driver (CSI), which provides pods with the models that they name.
 //!
 //! One driver runs on each node. When a pod starts, the kubelet asks the driver to mount the pod's volume. The driver
-//! keeps each version of a model in a directory of the node, called a *copy*, which pods share. A child process, the
-//! *agent*, downloads the copy, and blocks the pods' reads until their bytes have arrived.
+//! keeps each version of a model as a copy, which pods share (see `model_copy`). An agent downloads the copy, and
+//! blocks the pods' reads until their bytes have arrived.
 //!
 //! A request to mount a volume passes through these modules, in this order:
-//! - `attributes` decides which source and which credentials (keys) the volume may use. `identity` provides the keys of
-//!   the volume's pod.
+//! - `attributes` decides which source and which keys the volume may use. `identity` provides the keys of the volume's
+//!   pod.
 //! - `admission` lists the model and checks the keys.
 //! - `cache` chooses the node's copy of that version, or makes room for a new copy.
 //! - `agent_process` runs an ordinary agent, which downloads the copy.

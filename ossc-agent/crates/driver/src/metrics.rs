@@ -1,8 +1,7 @@
 //! Serves the Prometheus metrics of the CSI driver and of its child processes.
 //!
-//! The CSI driver mounts models into the pods of a Kubernetes node. It keeps each version of a model in a directory,
-//! called a *copy*. A child process, the copy's *agent*, downloads the files and has metrics of its own. The driver
-//! collects all these metrics, so that Prometheus needs to scrape only one port on each node.
+//! The agent of each [copy](crate::model_copy) has metrics of its own. The driver collects all these metrics, so that
+//! Prometheus needs to scrape only one port on each node.
 
 use std::future::pending;
 

@@ -1,8 +1,8 @@
 //! Manages a *copy*, which is one downloaded version of a model on this node.
 //!
 //! ossc's Kubernetes CSI driver mounts copies into pods as volumes. The kubelet identifies a volume by its *target
-//! path*, at which it wants the volume mounted. For each copy, the driver starts a downloader process, the *agent*, and
-//! stores a *record* that survives restarts.
+//! path*, at which it wants the volume mounted. For each copy, the driver starts an agent, and stores a *record* that
+//! survives restarts.
 //!
 //! The Helm chart that installs the driver can list models by name. The driver downloads these, *the chart's models*,
 //! in advance.
@@ -277,8 +277,7 @@ impl ModelCopy {
     }
 }
 
-/// Deletes a model directory together with its tmpfs, its link, and its kernel lock (the eBPF programs that guard
-/// incomplete files).
+/// Deletes a model directory together with its tmpfs, its link, and its kernel lock.
 ///
 /// Only the driver writes in [`COPIES`]. A directory at a model's fixed path may have files of an administrator, which
 /// stay.

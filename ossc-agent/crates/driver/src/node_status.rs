@@ -1,12 +1,11 @@
 //! Reports this node's copies of models to Kubernetes, and finds peers on other nodes.
 //!
-//! The storage driver runs on each node, and keeps *copies*: directories with one version of a model each. An *agent*
-//! process downloads each copy. The driver describes the copies in labels and annotations of its Node object.
+//! The driver describes its [copies](crate::model_copy) in labels and annotations of its Node object.
 //!
-//! Agents that download the same version on different nodes are *peers*, and share their blocks. A new agent needs the
-//! addresses of a few peers, its *seeds*, and learns of further peers from them. So the driver *announces* each agent's
-//! address in an annotation, and then reads the annotations of the other nodes. Because of this order, at least one of
-//! two nodes that start together finds the other.
+//! Agents that download the same version on different nodes are peers. A new agent needs the addresses of a few peers
+//! as seeds, and learns of further peers from them. So the driver *announces* each agent's address in an annotation,
+//! and then reads the annotations of the other nodes. Because of this order, at least one of two nodes that start
+//! together finds the other.
 //!
 //! In a large cluster, a node that finds enough seeds postpones its own announcement, to limit the load on the API
 //! server (see `pacing`). If the API server is down, downloads run without peers.

@@ -1,7 +1,7 @@
 //! Limits how often the nodes of a Kubernetes cluster write to the API server.
 //!
-//! ossc's volume driver runs on each node. It publishes its state by patching the labels and annotations of its Node
-//! object. For example, it *announces* each download there, so that other nodes can fetch blocks from this node.
+//! The driver of each node publishes its state by patching the labels and annotations of its Node object. For example,
+//! it announces each download there, so that other nodes can fetch blocks from this node.
 //!
 //! For each patch, the API server stores the whole Node object again, and wakes all watchers of nodes. To limit that
 //! load, time is divided into periods, and each node writes at most once per period. Each node has its own moment in

@@ -2,11 +2,10 @@
 //!
 //! The kubelet calls the driver to mount ("publish") each volume of a pod. There are two kinds of volume:
 //! - An *inline volume* has the URL of its model in the pod's own spec.
-//! - A *claim* is a `PersistentVolumeClaim` for a model that the driver's Helm chart lists. A part of the driver, the
-//!   *preloader*, downloads the listed models even before a pod asks for them.
+//! - A *claim* is a `PersistentVolumeClaim` for a model that the driver's Helm chart lists. The
+//!   [preloader](crate::preload) downloads the listed models even before a pod asks for them.
 //!
-//! Both kinds mount a *copy*, which is a directory on this node with one version of the model. For each copy in use,
-//! the driver runs an *agent*, the process that downloads the files from the store.
+//! Both kinds mount a [copy](crate::model_copy). For each copy in use, the driver runs an agent.
 //!
 //! A failed call has two effects. The error appears as an event of the pod, which tells the user what is wrong. But the
 //! kubelet also doubles its pause before the next call, up to 2 minutes, which delays the pod. So the driver fails a

@@ -1,11 +1,7 @@
 //! The settings of ossc's Kubernetes volume driver, and the paths of its state.
 //!
-//! One driver runs on each node, and provides pods with models as volumes. The driver keeps each version of a model in
-//! a directory of the node, called a *copy*. A child process, the *agent*, downloads the copy from its *store*, a
-//! bucket or a model hub.
-//!
-//! A model is either listed in the Helm chart, or named by its URL in a pod's spec (an *inline volume*). The chart
-//! writes all settings into the file `driver.json`.
+//! A model is either listed in the Helm chart, or named by an [inline volume](crate::publish). The chart writes all
+//! settings into the file `driver.json`.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,7 +1,6 @@
 //! Deletes the downloaded models from all nodes during `helm uninstall`.
 //!
-//! The *driver* is the CSI driver that downloads models and mounts them into pods. Its Helm chart runs the functions of
-//! this module as hooks, if the chart's value `cleanUp` is set.
+//! The driver's Helm chart runs the functions of this module as hooks, if the chart's value `cleanUp` is set.
 //!
 //! The driver lists each node's models, and the pods that use them, in an annotation of that node. `await_unused` reads
 //! the annotations to wait until no pod uses a model. `clean_up` runs on each node, deletes the models, and removes the

@@ -1,7 +1,6 @@
 //! Finds out from the node's mount tables which pods use a model.
 //!
-//! ossc's CSI driver stores each version of a model in a directory of the Kubernetes node, called a *copy*. A pod gets
-//! the copy as a volume, which is a mount at a *target path* that the kubelet chooses:
+//! A pod gets a [copy](crate::model_copy) as a volume, which is a mount at the volume's target path:
 //!
 //! ```text
 //! /var/lib/kubelet/pods/POD_ID/volumes/kubernetes.io~csi/VOLUME/mount
