@@ -18,8 +18,8 @@
 //! - A network path is *far* if a TCP round trip takes milliseconds.
 //!
 //! On a far path, the module `congestion` detects a full link or packet loss sooner than the probes do, so its advice
-//! takes precedence. It measures in *rounds*, which last a few round trips each. On a full link, it advises to *shed*
-//! connections, which means to lower the limit. A shed connection may be *preempted*: it aborts its request at once.
+//! takes precedence. It measures in [rounds](self::round). On a full link, it advises to shed connections. A shed
+//! connection may be *preempted*: it aborts its request at once.
 //!
 //! The controller does no I/O and reads no clock. The test module `simulation` of `fetch` runs it over many paths.
 

@@ -1,11 +1,11 @@
 //! Distinguishes a full link from a lossy path, using delay and packet loss.
 //!
-//! The connection controller sets a *limit* on the number of connections to the store. More connections help on a lossy
+//! The connection controller sets a limit on the number of connections to the store. More connections help on a lossy
 //! path, but on a full link they only add delay and loss. This detector advises the controller.
 //!
-//! The detector adds up TCP's signals over *rounds* of a few round trips. It measures loss as the share of bytes that
-//! arrive out of order. It measures the *queue* of packets on the path by their delay. A queue is *standing* if it
-//! delays most bytes of a round. Each round gives one of three results:
+//! The detector adds up TCP's signals over [rounds](super::round). It measures loss as the share of bytes that arrive
+//! out of order. It measures the queue of packets on the path by their delay. A queue is *standing* if it delays most
+//! bytes of a round. Each round gives one of three results:
 //!
 //! - **The link is full**: there is a standing queue. In addition, packets are lost, or they wait for longer than a
 //!   round trip takes. The advice is to *shed* the connections that only fill the queue, by lowering the limit. TCP
@@ -13,7 +13,7 @@
 //! - **Loss limits each connection**: there is loss, but no queue. The link *has room* for more bytes, so the advice is
 //!   to add connections.
 //! - **The store limits each connection**: there is neither loss nor a queue. The detector gives no advice, and the
-//!   controller *probes*: it tries other limits and compares their throughput.
+//!   controller probes other limits.
 //!
 //! The signals can mislead. Pauses of a sender, jitter and other traffic look like a queue. A traffic policer, which
 //! drops the packets above a fixed rate, looks like a lossy path. So each change is checked against the throughput. If

@@ -1,10 +1,10 @@
 //! Measures the latency of requests, and the speed of their response bodies.
 //!
-//! The *controller* in `connection_controller` chooses the number of connections to the *store*, the server that has
-//! the model. It measures for a while with one number of connections (a `Window`), and gets a `Sample`. Comparing two
-//! samples shows whether more connections helped.
+//! The controller in `connection_controller` chooses the number of connections to the store. It measures for a while
+//! with one number of connections (a `Window`), and gets a `Sample`. Comparing two samples shows whether more
+//! connections helped.
 //!
-//! This file also defines, for all crates, when a store counts as *near* or *distant*.
+//! This file also defines, for all crates, when a store counts as near or distant.
 
 use std::time::{Duration, Instant};
 

@@ -8,8 +8,8 @@
 //! A sender may have no more bytes in flight than the receiver's window allows. So a smaller window slows the sender
 //! down, as in rLEDBAT (RFC 9840).
 //!
-//! The limit is updated after each *round*, which is a measurement over a few round trips. It is set only if the queue
-//! is *deep*, which means that the queue delays packets by 0.75 to 4 round trips.
+//! The limit is updated after each [round](super::round). It is set only if the queue is *deep*, which means that the
+//! queue delays packets by 0.75 to 4 round trips.
 
 use super::measurement::count;
 use super::round::Signals;
