@@ -5,7 +5,7 @@
 //! dropped lines.
 //!
 //! The module `request_observer` adds the lines for requests to the store. The crate `peer` adds the lines for requests
-//! to peers, which are other nodes that load the same model. docs/reference/monitoring.md describes the fields.
+//! to peers. docs/reference/monitoring.md describes the fields.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex};

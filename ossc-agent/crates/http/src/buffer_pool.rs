@@ -1,9 +1,9 @@
 //! Pools of receive buffers. Each thread has its own pool.
 //!
-//! A response body is received in *pieces*, each of which fills at most one buffer. A connection holds no buffer while
-//! it waits for bytes. When a piece is ready in the kernel, the connection takes the most recently returned buffer,
-//! which is still in the CPU cache. A single buffer therefore usually serves all connections of a thread. The thread
-//! needs a second buffer only while a piece waits to be written.
+//! A response body is received in [pieces](crate::piece_buffer), each of which fills at most one buffer. A connection
+//! holds no buffer while it waits for bytes. When a piece is ready in the kernel, the connection takes the most
+//! recently returned buffer, which is still in the CPU cache. A single buffer therefore usually serves all connections
+//! of a thread. The thread needs a second buffer only while a piece waits to be written.
 //!
 //! Used by `piece_buffer` and `tls_stream`. The memory is freed when the thread exits.
 

@@ -5,12 +5,12 @@
 //! caller may choose the *source*, the local interface through which the connection leaves.
 //!
 //! Behind a NAT whose table of connections is full, a new connection gets no answer. After such an attempt, connections
-//! count as *scarce*. A request therefore takes whichever comes first: its own new connection, or a connection that
+//! count as scarce. A request therefore takes whichever comes first: its own new connection, or a connection that
 //! another request returns to the pool.
 //!
-//! A model *hub* such as Hugging Face redirects downloads to other servers. A remote hub must not redirect ossc to a
-//! *local* address, which means this machine or its cloud's metadata service. The hub could otherwise make ossc send
-//! requests to services that are closed to the outside.
+//! A hub redirects downloads to other servers. A remote hub must not redirect ossc to a *local* address, which means
+//! this machine or its cloud's metadata service. The hub could otherwise make ossc send requests to services that are
+//! closed to the outside.
 //!
 //! Several threads, each with its own runtime, share one dialer. Failures are plain I/O errors, to which the callers
 //! add the name of the object that they wanted.

@@ -4,9 +4,9 @@
 //! (listings, metadata, credentials) return their connections to the pool. A task that downloads file contents keeps
 //! its connection for its next request.
 //!
-//! Attempts to connect may get no answer, as happens behind a NAT whose table is full. Connections are then called
-//! *scarce*, and the downloading tasks return their connections too. A request whose attempt is unanswered takes the
-//! next connection that enters the pool.
+//! Attempts to connect may get no answer, as happens behind a NAT whose table is full. Connections are then
+//! [scarce](super::stats), and the downloading tasks return their connections too. A request whose attempt is
+//! unanswered takes the next connection that enters the pool.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;

@@ -1,9 +1,9 @@
 //! Measures how long TCP handshakes take.
 //!
-//! A download opens many connections, and each attempt to open one is a *dial*. The quickest dial shows the round-trip
-//! time. A NAT on the way may limit the number of connections, and then leaves further dials unanswered. Such a dial
-//! first counts as *overdue*. If it stays unanswered, connections count as *scarce* for a while, and the HTTP client
-//! shares the connections that it already has.
+//! A download dials many connections. The quickest dial shows the round-trip time. A NAT on the way may limit the
+//! number of connections, and then leaves further dials unanswered. Such a dial first counts as *overdue*. If it stays
+//! unanswered, connections count as *scarce* for a while, and the HTTP client shares the connections that it already
+//! has.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
