@@ -1,13 +1,12 @@
 //! Makes `huggingface_hub` wait for the files that ossc is downloading, instead of fetching them too.
 //!
-//! An inference engine downloads models through that library, the *client*. The client's cache stores the contents of
-//! each model file as a *blob*. Before the client fetches a blob, it locks `.locks/models--ORG--NAME/ID.lock` with
-//! flock(2). If the blob exists by the time the client obtains the lock, the client uses that blob
-//! (`_hf_hub_download_to_cache_dir` in its `file_download.py`).
+//! Before the client fetches a blob, it locks `.locks/models--ORG--NAME/ID.lock` with flock(2). If the blob exists by
+//! the time the client obtains the lock, the client uses that blob (`_hf_hub_download_to_cache_dir` in its
+//! `file_download.py`).
 //!
-//! ossc's download, the *load*, holds the same lock until the blob is complete. If this process exits early, the kernel
-//! releases the locks, and the client fetches the remaining files. A waiting client polls its lock. By watching these
-//! polls, the load learns which files the client needs next (the client's *demands*).
+//! ossc's load holds the same lock until the blob is complete. If this process exits early, the kernel releases the
+//! locks, and the client fetches the remaining files. A waiting client polls its lock. By watching these polls, the
+//! load learns which files the client needs next (the client's *demands*).
 
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions, TryLockError};

@@ -1,12 +1,11 @@
 //! Finds the files of a commit that are already cached.
 //!
-//! ossc downloads into the cache of a model hub's client library, and skips the files that the cache already has. The
-//! cache stores the contents of each file as a *blob*. A *snapshot* is a folder that links the blobs of one commit
-//! under their file names. The hub's own copy of a file is called its *object*.
+//! ossc downloads into the hub's cache, and skips the files that the cache already has. The module
+//! [paths](crate::paths) describes its blobs and snapshots.
 //!
 //! Hugging Face's client accepts any entry in the snapshot or any blob, even if the user has edited the file. This
-//! module does the same, with one addition. For each file that ossc downloads, it keeps a progress record, the *ready
-//! file*. A cached file does not count if its ready file says that it is incomplete or damaged.
+//! module does the same, with one addition. For each file that ossc downloads, it keeps a ready file. A cached file
+//! does not count if its ready file says that it is incomplete or damaged.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
@@ -250,8 +249,7 @@ pub fn copy_cached_files(cache: &HubCache, model: &ModelFiles) {
                 return None;
             }
 
-            // Skip a file that is still being loaded, because the gate (the fanotify listener that blocks readers until
-            // their bytes have arrived) could block the open.
+            // Skip a file that is still being loaded, because the gate could block the open.
             let real_path = fs::read_link(fd_path(&found)).ok()?;
             if cache_model_dir.as_ref().is_some_and(|cache_model_dir| real_path.starts_with(cache_model_dir))
             {

@@ -1,8 +1,8 @@
 //! Changes a folder in a model hub's cache, which may belong to another user.
 //!
-//! The client library of a hub such as Hugging Face keeps a cache, for example in `~/.cache/huggingface/hub`. ossc puts
-//! a model's files there. The client must still be able to change them, so new entries receive the owner, group and
-//! mode that the client would give them. The umask decides who may read an entry.
+//! The hub's cache is, for example, in `~/.cache/huggingface/hub`. ossc puts a model's files there. The client must
+//! still be able to change them, so new entries receive the owner, group and mode that the client would give them. The
+//! umask decides who may read an entry.
 //!
 //! This process may run as root, so a user's symbolic link must not redirect its writes. No symbolic link inside the
 //! model's folder is followed. The path to that folder may contain a user's link, but only if that user may write in

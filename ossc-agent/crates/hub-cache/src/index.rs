@@ -1,7 +1,7 @@
 //! Reads and extends the list of cached files that ModelScope's client library keeps.
 //!
-//! ModelScope is a model hub. Before version 1.38, its client records each downloaded file of a model in an *index*,
-//! the file `.msc` in the model's folder. ossc downloads into the same folder, and adds its own files to the index.
+//! Before version 1.38, ModelScope's client records each downloaded file of a model in an *index*, the file `.msc` in
+//! the model's folder. ossc downloads into the same folder, and adds its own files to the index.
 
 use std::io;
 

@@ -1,13 +1,12 @@
 //! Makes files that belong to no snapshot visible to the tools of Hugging Face.
 //!
-//! In Hugging Face's cache, a *blob* stores the contents of a file, and a *snapshot* is a folder that links the blobs
-//! of one commit. `hf cache ls`, `prune` and `rm` see only two kinds of files: the targets of the links in `snapshots`,
-//! and `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of `huggingface_hub`). Any other file that
-//! ossc leaves would take up space that these tools can neither show nor free.
+//! `hf cache ls`, `prune` and `rm` see only two kinds of files: the targets of the links in `snapshots`, and
+//! `blobs/*.incomplete` (`scan_cache_dir` in `utils/_cache_manager.py` of `huggingface_hub`). Any other file that ossc
+//! leaves would take up space that these tools can neither show nor free.
 //!
 //! So if no snapshot links a blob, this module links the blob in an extra snapshot, the *detached* snapshot.
 //!
-//! ossc keeps incomplete files *hidden* in its private state directory. Between two loads, this module *parks* them in
+//! ossc keeps incomplete files hidden in its private state directory. Between two loads, this module *parks* them in
 //! `blobs`, under names that end in `.incomplete`. A link to a hidden file would not do. Other users cannot enter the
 //! state directory, so the tools' scan would fail for them.
 

@@ -1,16 +1,15 @@
 //! Places a model in the cache of its hub's clients, where inference engines look.
 //!
-//! A hub is Hugging Face or ModelScope, and a client is a library such as huggingface_hub. The model directory is the
-//! subfolder `ossc` of the model's folder in the cache. It holds the files that are being loaded.
+//! The model directory is the subfolder `ossc` of the model's folder in the cache. It holds the files that are being
+//! loaded.
 //!
 //! A program must not read a file before it is complete. ossc has two ways to make the program wait:
 //! - ossc holds the lock files that the client takes before a download (see the module `blob_locks`).
 //! - The cache's entry for the incomplete file is a symbolic link into the model directory, where ossc blocks the
 //!   program. The complete file later replaces that link (see the module `placement`).
 //!
-//! After a load, the cache looks as if a client had filled it. The model directory then holds only the *ready files*,
-//! which record the downloaded blocks of each file. The exception is a model in memory: its files stay in the model
-//! directory, and the cache keeps the links to them.
+//! After a load, the cache looks as if a client had filled it. The model directory then holds only the ready files. The
+//! exception is a model in memory: its files stay in the model directory, and the cache keeps the links to them.
 //!
 //! If a load stops early, the module `leftovers` puts its incomplete files where the hub's tools can find and remove
 //! them.

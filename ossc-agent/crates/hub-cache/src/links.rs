@@ -1,12 +1,11 @@
 //! Maintains the links through which a model hub's client finds the files that ossc loads.
 //!
-//! The clients of Hugging Face and ModelScope keep each model in a folder of their cache. For Hugging Face, a *blob*
-//! (`blobs/HASH`) holds the contents of a file. A *snapshot* (`snapshots/COMMIT/`) has a link to each blob under the
-//! file's real name. ModelScope usually stores the files directly in its snapshot.
+//! For Hugging Face, a snapshot has a link to each blob under the file's real name (see [paths](crate::paths)).
+//! ModelScope usually stores the files directly in its snapshot.
 //!
-//! ossc downloads the files into a subfolder of its own, the *model directory*. A file there is called *staged*. The
-//! cache links to the staged files, so that a client finds them and does not download them again. An outdated link
-//! would give the client another version's bytes, or would make the cache seem damaged.
+//! A file is *staged* while it has a name in the model directory. The cache links to the staged files, so that a client
+//! finds them and does not download them again. An outdated link would give the client another version's bytes, or
+//! would make the cache seem damaged.
 
 use std::collections::HashMap;
 use std::io;
@@ -45,13 +44,10 @@ pub(super) fn has_broken_link(folder: &Folder, commit: &str) -> bool {
 }
 
 /// Whether a path leads to a file, or to the placeholder of a file that is still being loaded.
-///
-/// A placeholder is a symbolic link that occupies a file's name until the file is complete.
 fn leads_to_file(path: &Path) -> bool {
     match path.metadata() {
         Ok(_) => true,
-        // Some placeholders are links that lead to themselves. Release 0.6 creates such links, and so does the keeper,
-        // the process that keeps readers blocked while ossc restarts.
+        // Some placeholders are links that lead to themselves. Release 0.6 creates such links, and so does the keeper.
         Err(error) if error.raw_os_error() == Some(Errno::ELOOP as i32) => true,
         Err(_) => ossc_modeldir::leads_to_placeholder(path),
     }

@@ -1,7 +1,7 @@
 //! Opens ossc's download directory inside the cache of a model hub's client library.
 //!
 //! A client such as `huggingface_hub` keeps one folder for each model. ossc downloads into a subfolder of its own, the
-//! *model directory*, which the client ignores:
+//! model directory, which the client ignores:
 //!
 //! ```text
 //! models--ORG--NAME/    the model's folder
@@ -52,8 +52,7 @@ pub fn open_model_dir(cache: &HubCache) -> Result<File> {
 
 /// Fails if an agent cannot load files into the cache. Writes nothing.
 ///
-/// An agent is the ossc process that lets programs open files during their download. It needs a writable cache, on a
-/// file system where it can make readers wait for missing bytes.
+/// An agent needs a writable cache, on a file system where it can make readers wait for missing bytes.
 pub fn check_loadable(cache: &HubCache) -> Result<()> {
     let model_dir = cache.model_dir();
     let existing = folder::nearest_folder(&model_dir);

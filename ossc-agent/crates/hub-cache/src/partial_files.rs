@@ -3,14 +3,13 @@
 //! A user may interrupt the download of a client such as llama.cpp, and then start ossc, or the other way round.
 //! Neither side should fetch the same gigabytes again.
 //!
-//! The client stores each complete file in its cache as `blobs/ID`, a *blob*. Until then, it appends to a *partial
-//! file*:
+//! Until a blob (`blobs/ID`) is complete, the client appends to a *partial file*:
 //! - `blobs/ID.incomplete` in huggingface_hub before 1.18 (`_download_to_tmp_and_move` in `file_download.py`).
 //! - `blobs/ID.downloadInProgress` in llama.cpp (`common/download.cpp`).
 //!
-//! A download by ossc, a *load*, writes its blocks out of order. So it cannot append to a partial file, and fills a
-//! *hidden file* of its own. At its start, the load copies the partial file into the hidden file. When the blob is
-//! complete, the load removes the partial file. If the load ends early, it extends the partial file instead.
+//! A load writes its blocks out of order. So it cannot append to a partial file, and fills a hidden file of its own. At
+//! its start, the load copies the partial file into the hidden file. When the blob is complete, the load removes the
+//! partial file. If the load ends early, it extends the partial file instead.
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -8,7 +8,7 @@
 //!   read the model there.
 //! - `refs/main` contains the commit of the branch `main`.
 //!
-//! ossc adds a subfolder, the *model directory*, which holds the files while they are being loaded.
+//! ossc adds the model directory as a subfolder, which holds the files while they are being loaded.
 //!
 //! Older ModelScope clients use a *flat* cache, in which the folder of the model is itself the only snapshot.
 

@@ -1,17 +1,14 @@
 //! Moves files between the model directory and their places in the cache.
 //!
-//! A model hub's client library, such as huggingface_hub, keeps a cache. For Hugging Face, the contents of each file
-//! are a *blob* in `blobs/`, and the folder `snapshots/COMMIT/` links the file names to the blobs. ossc's *agent*
-//! process downloads files for that cache, but a client must not find an incomplete blob. So the agent downloads into a
-//! folder of its own inside the cache, the *model directory*. A file is *staged* while it has a name there. Each file
-//! has a *record* (also called its ready file), which says which blocks are downloaded.
+//! A hub's client must not find an incomplete blob in its cache. So the agent downloads into the model directory, where
+//! the files are [staged](crate::links). Below, a file's record is its ready file.
 //!
 //! A complete file is *handed over*: it is hard-linked to its place in the cache (its *destination*), and then its
-//! staged name is removed. The inode stays the same, so the hand-over does not affect readers, the page cache, or the
-//! other nodes that fetch blocks from this node (peers).
+//! staged name is removed. The inode stays the same, so the hand-over does not affect readers, the page cache, or
+//! peers.
 //!
 //! The next agent links the file into the model directory again. That agent can then serve the file to peers, observe
-//! its readers, and *evict* it (free its bytes).
+//! its readers, and evict it.
 //!
 //! A model in memory is the exception. Its model directory is a mounted tmpfs (`is_mounted`), which files cannot leave.
 
@@ -360,7 +357,7 @@ fn is_safe_to_link(file: &File) -> bool {
 
 /// Removes the staged file of a record if the file is complete.
 ///
-/// A *rollback* undoes a load that did not finish, and can return such a file to the model directory.
+/// The rollback of an unfinished load can return such a file to the model directory.
 fn remove_rolled_back(folder: &Folder, record: &FileRecord) -> io::Result<()> {
     let staged = paths::staged(record.object());
     let is_complete = |file: File| matches!(record.condition_of(&file), Condition::Complete { .. });

@@ -1,12 +1,12 @@
 //! Points a cached branch to a newly downloaded commit, and back if the download fails.
 //!
-//! The cache of a model hub such as Hugging Face resembles a Git repository. The *snapshot* `snapshots/COMMIT/` has the
-//! files of one commit. The *reference* `refs/main` is a file that names the commit of the branch `main`. Offline
-//! programs follow the reference, and assume that the snapshot is complete.
+//! The cache of a model hub such as Hugging Face resembles a Git repository. The *reference* `refs/main` is a file that
+//! names the commit of the branch `main`. Offline programs follow the reference, and assume that the commit's snapshot
+//! is complete.
 //!
 //! ossc may move the reference before the new snapshot is complete, so that a program can start during the download. If
-//! this *update* fails, the reference must move back, or offline programs would lose the complete model that they had.
-//! So the earlier commit is recorded first. If the branch is new, there is no earlier commit, and a failure removes the
+//! this update fails, the reference must move back, or offline programs would lose the complete model that they had. So
+//! the earlier commit is recorded first. If the branch is new, there is no earlier commit, and a failure removes the
 //! reference instead.
 
 use std::io;

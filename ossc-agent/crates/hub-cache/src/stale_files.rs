@@ -1,13 +1,12 @@
 //! Finds the files in a ModelScope snapshot that the hub no longer lists.
 //!
-//! ModelScope is a model hub, whose client library keeps a cache on the disk. A *snapshot* is the folder of that cache
-//! in which programs find a model's files. ModelScope uses one snapshot for all commits of a branch, so a file that a
-//! later commit has removed stays there. Such *stale* files do harm: the library transformers prefers a stale
-//! `model.safetensors` to the shards of a later commit.
+//! ModelScope uses one snapshot for all commits of a branch, so a file that a later commit has removed stays there.
+//! Such *stale* files do harm: the library transformers prefers a stale `model.safetensors` to the shards of a later
+//! commit.
 //!
-//! For each file that it downloads, ossc writes a progress record, the *ready file*. A ready file describes only the
-//! last version of its file, so the ready files cannot identify every stale file. Therefore this module keeps its own
-//! *list* of all files that ossc may have put into the snapshot.
+//! For each file that it downloads, ossc writes a ready file. A ready file describes only the last version of its file,
+//! so the ready files cannot identify every stale file. Therefore this module keeps its own *list* of all files that
+//! ossc may have put into the snapshot.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};

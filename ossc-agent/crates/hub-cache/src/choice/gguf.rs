@@ -1,7 +1,7 @@
 //! Chooses the GGUF files that llama.cpp takes from a repository (`common/download.cpp`).
 //!
-//! GGUF is the file format of llama.cpp. A repository often has the same model in several precisions, which are
-//! called quantizations and have names such as `Q4_K_M`. This module does no I/O.
+//! GGUF is the file format of llama.cpp. A repository often has the same model in several precisions, which are called
+//! quantizations and have names such as `Q4_K_M`. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
