@@ -1,15 +1,11 @@
 //! The agent's handle to its keeper process.
 //!
-//! The *agent* downloads a model while programs already read it. A reader of bytes that have not arrived is blocked, or
-//! *held*, through fanotify. If the agent died alone, the kernel would let the held readers continue, and they would
-//! read zeros. So a companion process, the *keeper*, keeps them blocked until the next agent starts.
-//!
 //! Through this handle, the agent starts a keeper or takes over an existing one, and reports which files are complete.
 //!
-//! A keeper that is the agent's child process dies with the agent's container. A *keeper service* outside of the
-//! container can provide a keeper that survives. When such a service starts, the child keeper *resigns*: it asks to be
-//! replaced. When a keeper dies or resigns, [`Keeper::socket`] reaches its end of file, and the agent starts another
-//! keeper.
+//! A keeper that is the agent's child process dies with the agent's container. The [keeper service](crate::run_service)
+//! runs outside of the container, and can provide a keeper that survives. When such a service starts, the child keeper
+//! *resigns*: it asks to be replaced. When a keeper dies or resigns, [`Keeper::socket`] reaches its end of file, and
+//! the agent starts another keeper.
 
 use std::ffi::OsString;
 use std::io;
@@ -48,7 +44,7 @@ pub struct Settings {
     pub arguments: Vec<OsString>,
 }
 
-/// Duplicates of the two descriptors with which the *gate*, the agent's fanotify listener, keeps readers blocked.
+/// Duplicates of the two descriptors with which the gate keeps readers blocked.
 #[derive(Debug)]
 pub struct GateFds {
     group: Group,

@@ -1,8 +1,7 @@
 //! The connection through which a process passes its blocked readers to a keeper.
 //!
-//! While the *agent* downloads a model, it blocks (*holds*) the programs that read missing bytes, the *readers*. If the
-//! agent died, the kernel would let them continue and read zeros. So the agent sends its fanotify group and its
-//! incomplete files to a second process, the *keeper*, which holds the readers until a new agent starts.
+//! The agent sends its fanotify group and its incomplete files to the keeper, which holds the readers if the agent
+//! dies.
 //!
 //! This module is the sending end. The sender is an agent, or an older keeper that hands its readers over.
 

@@ -1,8 +1,5 @@
 //! Errors in the communication between an agent and its keeper.
 //!
-//! The agent loads a model, and blocks ("holds") each process that reads missing bytes. The keeper is a second process,
-//! which keeps these readers blocked if the agent dies.
-//!
 //! A starting agent exits on any of these errors, because it cannot protect readers without a keeper. The keeper itself
 //! only logs errors, and continues.
 

@@ -1,15 +1,14 @@
 //! Holds a model's incomplete files open while the process that downloads them restarts.
 //!
-//! The *agent* lets programs open files that it is still downloading. It puts a fanotify *mark* on each file, so that
-//! the kernel blocks every access and sends an *event*. The agent allows the access once the bytes have arrived. If the
-//! agent exits, the *keeper* process keeps the readers blocked, and passes the files on to the next agent.
+//! Each incomplete file has a fanotify mark, so that the kernel blocks every access and sends an event. If the agent
+//! exits, the keeper passes the files on to the next agent.
 //!
 //! Each descriptor here was opened before its file was marked, so reads and writes through it send no events. The next
 //! agent can therefore write the files without blocking itself.
 //!
 //! If no agent takes over, the keeper must *withdraw* the files, or programs would read the missing bytes as zeros. The
-//! files are first *hidden*: their names are removed from the model directory, and only a hidden name in ossc's state
-//! directory remains. This module then makes them unreadable.
+//! files are first hidden, so that only their names in ossc's state directory remain. This module then makes them
+//! unreadable.
 
 use std::collections::HashSet;
 use std::io;

@@ -1,18 +1,16 @@
-//! The keeper is a companion process that keeps readers blocked when the agent dies.
+//! The *keeper* is a companion process that keeps readers blocked when the agent dies.
 //!
-//! The *agent* downloads a model while programs already read the model's files. If such a *reader* asks for bytes that
-//! have not arrived, the agent blocks ("holds") the call with a fanotify group. When the last descriptor of that group
-//! closes, the kernel lets every held reader continue, and the readers see zeros. So a crash of the agent would
-//! silently corrupt the model.
+//! The agent holds the readers of missing bytes with a fanotify group. When the last descriptor of that group closes,
+//! the kernel lets every held reader continue, and the readers see zeros. So a crash of the agent would silently
+//! corrupt the model.
 //!
 //! To prevent this, the keeper has a second descriptor of the group. It also keeps the incomplete files open, and
 //! shares the agent's list of held readers ([`PendingEvents`]). While the agent is alive, the keeper only waits. If the
 //! agent dies without calling [`Keeper::shutdown`], the readers stay held, and one of two things happens:
 //! - A new agent for the same model directory takes everything over ([`take_over`], [`Inherited`]), and answers the
 //!   held readers. The keeper then works for the new agent.
-//! - No agent starts within the deadline. The keeper then *hides* the incomplete files, by removing their names from
-//!   the model directory. It fails their reads with EIO, and exits only when no process has such a file open or
-//!   mounted.
+//! - No agent starts within the deadline. The keeper then hides the incomplete files. It fails their reads with EIO,
+//!   and exits only when no process has such a file open or mounted.
 //!
 //! The keeper is the same executable as the agent, started as `ossc-agent keeper`. [`run`] is its main function, and
 //! [`Keeper`] is the agent's handle to it. A keeper is started either by its agent, or by the node's *keeper service*

@@ -1,12 +1,10 @@
 //! Lists the blocked readers in shared memory, so that the list survives a crash.
 //!
-//! The *agent* is the process that downloads a model. When a program reads bytes that are still missing, the kernel
-//! blocks ("holds") that reader, and sends a fanotify event to the agent's listener thread, the *gate*. Each event
-//! comes with a new file descriptor. The gate releases the reader by sending the kernel an answer with that
-//! descriptor's number.
+//! For each reader that the kernel holds, it sends a fanotify event to the gate. Each event comes with a new file
+//! descriptor. The gate releases the reader by sending the kernel an answer with that descriptor's number.
 //!
-//! If the agent dies, the next agent must know these numbers, or the readers would stay blocked. So a second process,
-//! the *keeper*, keeps this list open in between.
+//! If the agent dies, the next agent must know these numbers, or the readers would stay blocked. So the keeper keeps
+//! this list open in between.
 //!
 //! Only the gate writes the list. The list has two parts:
 //! - The *batch area* is the buffer into which the gate reads events from the kernel. An event is therefore listed as

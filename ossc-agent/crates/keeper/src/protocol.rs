@@ -1,9 +1,7 @@
 //! The protocol between the agent and its keeper.
 //!
-//! The agent downloads a model, and blocks ("holds") the readers of incomplete files through a fanotify group. If the
-//! agent restarted alone, the group would close, and the readers would read zeros. So a second process, the *keeper*,
-//! keeps the group open and passes it to the next agent. The keeper is either a child of the agent, or is started by
-//! the node's *keeper service* (`ossc-agent keeper`).
+//! The keeper keeps the agent's fanotify group open, and passes it to the next agent. The keeper is either a child of
+//! the agent, or is started by the node's keeper service (`ossc-agent keeper`).
 //!
 //! A message consists of a magic number and three other numbers, and some messages have descriptors attached. Both ends
 //! run this program, but perhaps in different versions. So a message of another version or length is rejected, and its

@@ -1,9 +1,7 @@
 //! Decides whether a program may still open an incomplete file that was hidden.
 //!
-//! Programs may open a model's files while ossc's *agent* process is still downloading them. A fanotify group blocks
-//! these readers until their bytes arrive. If the agent dies, the *keeper* process keeps the group open for the next
-//! agent. If no agent comes, the incomplete files are *hidden*: each loses its name in the model directory, and keeps
-//! only a name in ossc's state directory.
+//! If no agent takes over, the keeper hides the incomplete files. Each then keeps only a name in ossc's state
+//! directory.
 //!
 //! A program can still open a hidden file through a hard link, or through a bind mount of the file itself. Once the
 //! group is closed, such a program would read zeros in place of the missing bytes. So the module `files` first checks

@@ -1,17 +1,11 @@
 //! The keeper process, which keeps readers blocked while the agent restarts.
 //!
-//! The *agent* downloads a model whose files are already visible to programs. A program that opens or reads such a file
-//! is a *reader*. If its bytes are missing, the reader is *held*: the kernel blocks the call until the agent answers
-//! through a fanotify group. If the agent died with the last descriptor of that group, the kernel would let all readers
-//! continue, and they would read zeros. So the keeper has a descriptor of the group too.
-//!
 //! While the agent is alive, the keeper only follows its messages. When the agent dies, the readers wait for a
 //! *successor*, which is a new agent that takes them over. No successor may come in time, or the agent may stop with
-//! incomplete files. The incomplete files are then *hidden*: their names are removed from the model directory. The
-//! keeper fails their readers with EIO.
+//! incomplete files. The incomplete files are then hidden, and the keeper fails their readers with EIO.
 //!
-//! Either the agent starts its keeper, or the node's *keeper service* does (module `service`). A keeper of the service
-//! is called *outer*, because it runs outside of the agent's container.
+//! Either the agent starts its keeper, or the node's keeper service does (module `service`). A keeper of the service is
+//! called *outer*, because it runs outside of the agent's container.
 //!
 //! The keeper exits when no process has an incomplete file open, or when another keeper has taken over the readers. An
 //! incomplete file may still be reachable then, for example through a bind mount. The keeper truncates such a file so
@@ -86,7 +80,7 @@ pub struct Config {
     pub model_dir: Option<PathBuf>,
     /// Whether the agent started this keeper itself because no keeper service was running.
     ///
-    /// If a service starts later, this keeper *resigns*: it asks the agent to get a keeper from the service.
+    /// If a service starts later, this keeper resigns, so that the agent gets a keeper from the service.
     pub awaits_service: bool,
     /// Cleans up after an agent that died without a successor.
     ///
@@ -301,8 +295,7 @@ impl KeeperProcess {
             return leftovers;
         }
 
-        // No process can reach an incomplete file any more. So the kernel lock (the eBPF programs that fail reads of
-        // such files) has nothing left to protect.
+        // No process can reach an incomplete file any more. So the kernel lock has nothing left to protect.
         if let Err(error) = kernel_lock::remove_guarded_by(&self.model_dir.path, self.group.as_fd()) {
             tracing::warn!(event = "kernel_lock_left", %error, "cannot remove the kernel lock");
         }

@@ -1,8 +1,7 @@
 //! A node's keeper service, which starts a keeper for each agent that connects.
 //!
-//! An *agent* downloads a model while programs, the *readers*, already read it. A reader is blocked until its bytes
-//! have arrived. A *keeper* is a process that keeps the readers blocked while their agent restarts. The service's
-//! keepers outlive the containers of their agents, so readers keep waiting even while an agent's pod is replaced.
+//! The service's keepers outlive the containers of their agents, so readers keep waiting even while an agent's pod is
+//! replaced.
 //!
 //! The command `ossc-agent keeper` calls [`run_service`]. An agent calls [`connect`], and starts a keeper as its own
 //! child process if no service answers. Both kinds of keepers run the same code ([`super::run`]). A keeper of the

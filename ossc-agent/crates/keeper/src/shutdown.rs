@@ -1,8 +1,5 @@
 //! Detects whether only this process is stopping, or also its container or the machine.
 //!
-//! The *agent* is the process that downloads a model. Programs that read missing bytes of the model are blocked. A
-//! second process, the *keeper*, keeps these programs blocked while the agent restarts.
-//!
 //! SIGTERM usually means that a service manager is restarting only the agent, so the keeper must keep running. But if
 //! the container or the machine is shutting down, the keeper must exit too.
 

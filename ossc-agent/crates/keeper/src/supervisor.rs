@@ -1,10 +1,7 @@
 //! Runs as PID 1 of a container, and restarts the ossc agent when it dies.
 //!
-//! Programs can open a model's files while the *agent* is still downloading them. A read of missing bytes blocks until
-//! they arrive. If the agent dies, a helper process called the *keeper* keeps those reads blocked for the next agent.
-//!
-//! This protection would not work with the agent as PID 1. When PID 1 exits, the kernel kills every process in the
-//! container, including the keeper, and the blocked reads would return zeros. So the supervisor is PID 1 instead:
+//! The keeper could not protect readers with the agent as PID 1. When PID 1 exits, the kernel kills every process in
+//! the container, including the keeper, and the blocked reads would return zeros. So the supervisor is PID 1 instead:
 //!
 //! - If the agent is killed, the supervisor restarts it.
 //! - If the agent exits while a keeper is still running, the supervisor also restarts it.

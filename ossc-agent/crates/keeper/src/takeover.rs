@@ -1,16 +1,14 @@
 //! Lets a new agent take over the blocked readers and files of a dead agent.
 //!
-//! The *agent* is the process that downloads a model. It uses fanotify to block ("hold") each process that reads
-//! missing bytes. If the agent dies, a companion process, the *keeper*, keeps these *readers* held. So a starting agent
-//! first asks whether the model directory has a keeper, and receives duplicates of the keeper's descriptors. The keeper
-//! stays responsible until the agent confirms the takeover (`Keeper::adopt_or_start`). If the agent fails before that,
-//! the readers simply keep waiting.
+//! If an agent dies, its keeper keeps the readers held. So a starting agent first asks whether the model directory has
+//! a keeper, and receives duplicates of the keeper's descriptors. The keeper stays responsible until the agent confirms
+//! the takeover (`Keeper::adopt_or_start`). If the agent fails before that, the readers simply keep waiting.
 //!
-//! Descriptor numbers need care. Each held read is a fanotify *event*, which the kernel delivered with a descriptor,
-//! say number 17. The new agent releases the reader by answering "17", although that descriptor died with the old
-//! agent. If a new event also got number 17, the answer would be ambiguous. So this module occupies the numbers of the
-//! old events. The numbers must still be free for that, so the agent must call [`take_over`] before any other code
-//! opens descriptors.
+//! Descriptor numbers need care. Each held read is a fanotify event, which the kernel delivered with a descriptor, say
+//! number 17. The new agent releases the reader by answering "17", although that descriptor died with the old agent. If
+//! a new event also got number 17, the answer would be ambiguous. So this module occupies the numbers of the old
+//! events. The numbers must still be free for that, so the agent must call [`take_over`] before any other code opens
+//! descriptors.
 
 use std::collections::BTreeSet;
 use std::io;

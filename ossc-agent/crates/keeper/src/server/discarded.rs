@@ -1,9 +1,9 @@
 //! Fails open(2) of abandoned, incomplete model files that are still bind-mounted somewhere.
 //!
-//! If a download ends early, a process called the *keeper* guards its incomplete files. When the keeper discards such a
-//! file, it truncates the file and removes its permissions. But a container may still have the file mounted, and
-//! permissions do not stop root. A program that runs as root would open the file and find it empty. So each file gets a
-//! fanotify mark, which lets the keeper deny every open(2).
+//! If a download ends early, the keeper guards its incomplete files. When the keeper discards such a file, it truncates
+//! the file and removes its permissions. But a container may still have the file mounted, and permissions do not stop
+//! root. A program that runs as root would open the file and find it empty. So each file gets a fanotify mark, which
+//! lets the keeper deny every open(2).
 //!
 //! Each file is also deleted, so that only its mounts keep it in existence. When the last mount disappears, in whatever
 //! namespace, the kernel frees the file and removes its mark. The keeper is done when no mark is left.

@@ -1,8 +1,6 @@
 //! Gives the keeper access to the model directory through an open descriptor.
 //!
-//! The *agent* downloads a model, and blocks programs that read missing bytes. The *keeper* is a second process, which
-//! keeps these programs blocked while the agent restarts. A keeper either runs in the agent's container, or is started
-//! outside of it by the *keeper service*.
+//! A keeper either runs in the agent's container, or is started outside of it by the keeper service.
 //!
 //! The keeper cannot rely on the directory's path. That path may lead elsewhere in another container, or after a
 //! rename.
