@@ -1,7 +1,7 @@
 //! Embeds the preloaded library, in which programs wait for incomplete files.
 //!
 //! The library's sources are in `library`. `run` installs the library and answers its requests. `modeldir` creates the
-//! placeholders that the library follows. A placeholder is the link that has a file's name until the file is complete.
+//! placeholders that the library follows.
 
 pub mod protocol;
 

@@ -1,8 +1,8 @@
 //! Defines the messages between ossc's `LD_PRELOAD` library and the process that downloads a model.
 //!
 //! `ossc-agent run` can start a program before the program's model is complete. The library runs inside the program,
-//! and makes it wait for missing bytes. Another process, the *downloader*, writes each file as a *hidden file* in the
-//! *state directory*, `.ossc`. When a file is complete, the downloader *publishes* it under its real name.
+//! and makes it wait for missing bytes. The downloader writes each file as a *hidden file* in the state directory,
+//! `.ossc`. When a file is complete, the downloader *publishes* it under its real name.
 //!
 //! # Placeholders
 //!

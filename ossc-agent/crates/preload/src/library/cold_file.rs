@@ -1,8 +1,7 @@
 //! Redirects a program from a file on a slow disk to a copy in memory.
 //!
-//! This code runs inside the program, in ossc's `LD_PRELOAD` library. A *cold* file is complete, but on a slow disk.
-//! ossc's downloader process may load a copy of such a file into memory. Both have the same bytes, so the program
-//! simply reads the disk if the downloader offers no copy.
+//! This code runs inside the program, in ossc's `LD_PRELOAD` library. The downloader may load a copy of a cold file
+//! into memory. Both have the same bytes, so the program simply reads the disk if the downloader offers no copy.
 
 use crate::connector;
 use crate::placeholder::{self, Bytes};

@@ -1,18 +1,16 @@
 //! Starts the model's download for a program that is configured for the OSS Connector.
 //!
 //! The OSS Connector is another model loader, which ossc can replace. Its users set `LD_PRELOAD`, `OSS_PATH` and
-//! `MODEL_DIR`, and start their program without `ossc-agent run`. So this preloaded library must get the download (the
-//! *load*) started.
+//! `MODEL_DIR`, and start their program without `ossc-agent run`. So this preloaded library must get the load started.
 //!
-//! The program and all its descendants form a *tree*. The first process stores a name for the tree in the environment,
-//! which the descendants inherit. One `ossc-agent` process, the *coordinator*, starts the load for the whole tree. A
-//! process *joins* the load by sending a request to the coordinator, and starts a coordinator if there is none. A
-//! process whose arguments name `MODEL_DIR` joins before its `main`. Any other process joins at its first call in that
-//! directory.
+//! The first process of a tree stores a name for the tree in the environment, which the descendants inherit. One
+//! coordinator starts the load for the whole tree. A process *joins* the load by sending a request to the coordinator,
+//! and starts a coordinator if there is none. A process whose arguments name `MODEL_DIR` joins before its `main`. Any
+//! other process joins at its first call in that directory.
 //!
 //! The model must not be updated while a process uses its weights. So a process reports each file that it opens there.
 //! For a file of weights, the coordinator answers with a lock that prevents updates, and the reports stop.
-//! `protocol::tree` defines the messages.
+//! `protocol::tree` defines trees, coordinators and their messages.
 //!
 //! Several functions are not inlined, so that their large path buffers take stack space only when they are called.
 
@@ -303,8 +301,8 @@ fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
 
 /// Sends a request to the coordinator, and waits for its answer. `name` is the path below the model directory.
 ///
-/// The coordinator answers once every file is visible or has a placeholder (a link that stands in for an incomplete
-/// file). The first successful call sets the [`STATE`] of this process.
+/// The coordinator answers once every file is visible or has a placeholder. The first successful call sets the
+/// [`STATE`] of this process.
 #[inline(never)]
 fn join(access: u8, name: &[u8]) -> Result<(), Failure> {
     const F_DUPFD: i32 = 0;

@@ -1,15 +1,15 @@
 //! Replaces functions of the C library, so that programs wait for incomplete model files.
 //!
-//! While a file is downloaded, its name is only a symbolic link that leads nowhere, the *placeholder*. The bytes go to
-//! a *hidden file* below the folder `.ossc`. So a program's open(2) fails on the placeholder. The replacement of
-//! open(2), called a *hook*, then waits for the file and repeats the call. Nearly all hooks work in this way: they call
-//! the original function first, and act only if that call fails.
+//! While a file is downloaded, a placeholder has its name. The bytes go to a hidden file below the folder `.ossc`. So a
+//! program's open(2) fails on the placeholder. The replacement of open(2), called a *hook*, then waits for the file and
+//! repeats the call. Nearly all hooks work in this way: they call the original function first, and act only if that
+//! call fails.
 //!
-//! For weights, the hook may return a *lazy* descriptor at once instead of waiting. The kernel refuses reads on a lazy
+//! For weights, the hook may return a lazy descriptor at once instead of waiting. The kernel refuses reads on a lazy
 //! descriptor (see `lazy_file`). The hook of read(2) then waits only for the requested bytes.
 //!
-//! The download of a model, called a *load*, may also keep a file *in memory*: in a memfd, which has no path. The
-//! library then receives a descriptor of that memfd from the downloading process.
+//! A load may also keep a file in memory: in a memfd, which has no path. The library then receives a descriptor of that
+//! memfd from the downloading process.
 //!
 //! The hooked functions take only integers and pointers, which are passed in registers. So every hook is declared with
 //! six integer arguments. It passes all six on, however many the original function uses.

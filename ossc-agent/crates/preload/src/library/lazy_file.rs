@@ -1,7 +1,6 @@
 //! Lets a program open weights that are still downloading, and read their headers early.
 //!
-//! This code is part of ossc's `LD_PRELOAD` library, whose *hooks* replace functions of the C library in the program.
-//! While a file downloads, its bytes go to a *hidden file* in `.ossc/incoming/`. Normally the hook for open(2) waits
+//! While a file downloads, its bytes go to a hidden file in `.ossc/incoming/`. Normally the hook for open(2) waits
 //! until the file is complete. Here it returns at once, with a *lazy* descriptor of the hidden file.
 //!
 //! The program must never read the file's holes. So a lazy descriptor has access mode 3, a Linux extension that grants

@@ -1,9 +1,7 @@
 //! Finds the incomplete file behind a placeholder link, and waits for its bytes.
 //!
-//! `ossc-agent run` starts the user's program with this `LD_PRELOAD` library, while another process, the *downloader*,
-//! still fetches the model. The downloader writes each file into the state directory `.ossc`, as a *hidden file*.
-//! Meanwhile, a symbolic link, the *placeholder*, occupies the file's real name. When the file is complete, the
-//! downloader *publishes* it: the file replaces its placeholder.
+//! `ossc-agent run` starts the user's program with this `LD_PRELOAD` library, while the downloader still fetches the
+//! model. The module `protocol` describes the placeholders and hidden files of such a download.
 //!
 //! A placeholder is broken on purpose, so that a program without this library cannot read an incomplete file. This
 //! library decodes the link's target, and asks the downloader over a Unix socket for the bytes that the program needs.

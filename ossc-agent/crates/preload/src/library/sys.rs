@@ -1,8 +1,7 @@
 //! Declares the C functions and Linux constants that ossc's `LD_PRELOAD` library uses.
 //!
-//! The library replaces functions such as open(2) in the user's program. Its replacements, the *hooks*, make the
-//! program wait for model files that are still being downloaded. The library uses neither `std` nor the crate `libc`,
-//! so the declarations are written out here, for x86-64 and 64-bit Arm.
+//! The library uses neither `std` nor the crate `libc`, so the declarations are written out here, for x86-64 and 64-bit
+//! Arm.
 //!
 //! Calling a replaced function from a hook would run a hook again. So several wrappers here make their system call
 //! directly.
