@@ -1,8 +1,7 @@
 //! Describes the folder of one model in the local cache of a model hub.
 //!
-//! An inference engine downloads from a hub (Hugging Face or ModelScope) through a *client*, a library such as
-//! `huggingface_hub`. The client keeps each model in a folder such as `~/.cache/huggingface/hub/models--ORG--NAME`.
-//! ossc downloads into that folder, so that the client finds the files there.
+//! The hub's client keeps each model in a folder such as `~/.cache/huggingface/hub/models--ORG--NAME`. ossc downloads
+//! into that folder, so that the client finds the files there.
 
 use std::path::PathBuf;
 

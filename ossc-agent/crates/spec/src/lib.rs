@@ -1,8 +1,7 @@
 //! Describes a load: its sources, its destination, and who waits for it.
 //!
-//! A load is the work of bringing one model from its store into its folder. The types here are plain values without
-//! I/O. `config` builds them from flags, environment variables and a file. `load` and `hub-cache` read only these
-//! values, and so know nothing about the command line.
+//! The types here are plain values without I/O. `config` builds them from flags, environment variables and a file.
+//! `load` and `hub-cache` read only these values, and so know nothing about the command line.
 
 mod hub_cache;
 mod load_spec;

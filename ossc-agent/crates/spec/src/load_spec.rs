@@ -1,10 +1,10 @@
-//! The settings of one *load*, which downloads a model from its sources into local files.
+//! The settings of one *load.
 //!
-//! Three kinds of callers start loads: the *agent* (ossc's long-running service), `ossc-agent run` (which starts a
-//! program while the program's model loads), and `ossc-agent download`. On Kubernetes, the *CSI driver* starts agents
-//! for the volumes of pods. Each load is described by a `LoadSpec`, which the crate `load` carries out.
+//! Three kinds of callers start loads: the *agent, `ossc-agent run`, and `ossc-agent download`. On Kubernetes, the
+//! driver starts agents for the volumes of pods. Each load is described by a `LoadSpec`, which the crate `load` carries
+//! out.
 //!
-//! The files go into a *model directory*, or into the cache of a *hub* such as Hugging Face.
+//! The files go into a model directory, or into the cache of a hub.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
