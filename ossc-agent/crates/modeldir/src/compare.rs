@@ -1,17 +1,16 @@
 //! Identifies changed files by their checksums.
 //!
-//! Loading a model begins with a *start*, in which `ModelFiles::open` examines the model directory. For each downloaded
-//! file, the directory has a *ready file*, a record of the file's blocks and their checksums. But a file may have no
-//! such record, or its size, modification time or inode may differ from the record. `open/scan.rs` passes all such
-//! files to this module. Their bytes are read, and compared with the version that was downloaded earlier and with the
-//! object that the source lists now.
+//! The [start](crate::open) examines the model directory, in which each downloaded file has a
+//! [ready file](crate::ready_file). But a file may have no such record, or its size, modification time or inode may
+//! differ from the record. `open/scan.rs` passes all such files to this module. Their bytes are read, and compared with
+//! the version that was downloaded earlier and with the object that the source lists now.
 //!
 //! Reading takes long, so the checksums are saved along the way ([`Reading`]). If this process is killed, the next
-//! start continues from there. Saved checksums carry the *cache epoch*, which changes at each reboot and each new mount
-//! of the disk. The epoch matters because bytes that were not synced may be lost at such a moment.
+//! start continues from there. Saved checksums carry the [cache epoch](crate::journal), because bytes that were not
+//! synced may be lost when an epoch ends.
 //!
 //! A start need not wait for a large file that is most likely the listed object. Such a file is called *unproven*, and
-//! `File::compare` reads it later. Until then, the *gate* (a fanotify listener) blocks the file's readers.
+//! `File::compare` reads it later. Until then, the gate blocks the file's readers.
 
 use std::collections::HashMap;
 use std::fs::{self, File};

@@ -1,8 +1,7 @@
 //! Creates and connects the Unix sockets through which a running load is controlled.
 //!
-//! The sockets are in `.ossc`, the state directory inside a model's directory. For example, the *agent* (the process
-//! that downloads the model) answers commands at `.ossc/status`. The *keeper* (the process that keeps readers blocked
-//! while the agent restarts) listens at `.ossc/keeper`. This module handles only the access control, and not the
+//! The sockets are in the [state directory](crate::state_dir). For example, the agent answers commands at
+//! `.ossc/status`. The keeper listens at `.ossc/keeper`. This module handles only the access control, and not the
 //! protocols.
 //!
 //! A client must run as root, or as the server's own user. The socket's mode keeps other users out, and each side also

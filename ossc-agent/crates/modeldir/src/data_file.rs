@@ -1,24 +1,23 @@
 //! A model file that is filled block by block, while programs may already read it.
 //!
-//! The file is a copy of an *object* in a store such as S3. The workers of the crate `fetch` write its bytes from many
-//! threads. When a block is fully written, a worker *commits* it, which marks the block as *ready*. Once all blocks are
-//! ready, `File::finalize` checks the file, which is then *complete*. This module retries nothing. After a failed
-//! write, the block is not ready, and `fetch` retries it or gives up.
+//! The file is a copy of an [object](ossc_base::Object). The workers of the crate `fetch` write its bytes from many
+//! threads. When a block is fully written, a worker commits it. Once all blocks are ready, `File::finalize` checks the
+//! file, which is then complete. This module retries nothing. After a failed write, the block is not ready, and `fetch`
+//! retries it or gives up.
 //!
-//! The file starts out *hidden* in the state directory `.ossc`. `ModelFiles` *publishes* it, which moves it to its
-//! visible name. There are two kinds of load:
+//! The file starts out hidden in the state directory `.ossc`. `ModelFiles` publishes it. There are two kinds of load:
 //!
 //! - A *download* publishes only complete files.
-//! - The *agent*, a privileged process, also publishes incomplete files. Its *gate*, a fanotify listener, blocks each
-//!   reader until the reader's blocks are ready. The agent opens its own descriptor before the gate watches the file.
-//!   Such a descriptor causes no fanotify events, so the gate never blocks an operation of this module.
+//! - The agent also publishes incomplete files. Its gate blocks each reader until the reader's blocks are ready. The
+//!   agent opens its own descriptor before the gate watches the file. Such a descriptor causes no fanotify events, so
+//!   the gate never blocks an operation of this module.
 //!
 //! The submodules share the work:
 //!
 //! - `blocks` tracks which blocks are ready.
 //! - `write` stores the bytes. `parallel_writer` and `overflow` let several threads do so at once.
 //! - `verification` compares the checksums, and `hash_task` calculates them.
-//! - `on_disk` saves the list of ready blocks for the next run, in a *ready file*.
+//! - `on_disk` saves the list of ready blocks for the next run, in a ready file.
 //! - `anonymous` lets a file in memory stand in for a hidden file.
 //! - `streamed` passes the blocks to one reader without storing them.
 

@@ -5,7 +5,7 @@
 //! never follows a symbolic link, leaves the directory or crosses a mount, even if another process changes the
 //! directory at the same time.
 //!
-//! ossc keeps its own records in the model directory's *state directory*, `.ossc`.
+//! ossc keeps its own records in the [state directory](crate::state_dir).
 
 use std::fs::File;
 use std::io;
@@ -26,9 +26,8 @@ use ossc_sys::file::{self, FileStat, modes};
 
 /// The suffix of a placeholder's target.
 ///
-/// A *placeholder* is a symbolic link that occupies the name of an incomplete file. For example, `a.bin` points to
-/// `a.bin/ossc-load-was-interrupted`. To resolve that target, the kernel must first resolve the link itself, so every
-/// access fails with `ELOOP`.
+/// For example, the placeholder `a.bin` points to `a.bin/ossc-load-was-interrupted`. To resolve that target, the kernel
+/// must first resolve the link itself, so every access fails with `ELOOP`.
 pub(super) const PLACEHOLDER_SUFFIX: &str = "/ossc-load-was-interrupted";
 
 /// Opens an entry that exists.
@@ -84,8 +83,7 @@ pub(super) fn open_read_write(dir: &File, path: &Path) -> io::Result<File> {
     let open = |flags| open_in(dir, path, flags | OFlag::O_NOFOLLOW);
     match open(OFlag::O_RDWR) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // Only `O_PATH` is sure to work here. The keeper, the process that guards incomplete files while ossc
-            // restarts, may have removed all permissions.
+            // Only `O_PATH` is sure to work here. The keeper may have removed all permissions.
             let found = open(OFlag::O_PATH)?;
             let stat = FileStat::of(&found)?;
             if !stat.is_file {

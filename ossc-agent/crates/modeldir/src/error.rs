@@ -1,8 +1,7 @@
 //! Errors in preparing and writing the files of a model directory.
 //!
-//! An *agent* (the process `ossc-agent`) downloads the objects of a bucket or repository into files in the *model
-//! directory*. It keeps its own records in the subdirectory `.ossc`, the *state directory*. The messages here tell an
-//! operator what went wrong in either directory, and what to do.
+//! The messages here tell an operator what went wrong in the model directory or its
+//! [state directory](crate::state_dir), and what to do.
 //!
 //! Names and paths are printed quoted and escaped, because object keys are untrusted input. A message does not repeat
 //! the text of its underlying error (`source`), because callers print the whole chain of errors.
@@ -134,8 +133,8 @@ pub enum Error {
     },
     /// Programs are still blocked on the incomplete files of an agent that has exited.
     ///
-    /// That agent's companion process, the *keeper*, keeps the programs blocked until another agent takes over or a
-    /// deadline passes. A plain download cannot take over, because it has no way to release blocked programs.
+    /// That agent's keeper keeps the programs blocked until another agent takes over or a deadline passes. A plain
+    /// download cannot take over, because it has no way to release blocked programs.
     #[error(
         "an agent has exited, and its keeper process is still blocking the programs that read {path:?}; \
          hint: start that agent again, or wait for its --takeover-deadline"
@@ -150,7 +149,7 @@ pub enum Error {
          not write in it; hint: ask that user or root to run: chmod -R g+rwX {}", path.parent().unwrap_or(path).display()
     )]
     StateDirNotShared { path: PathBuf, owner: u32 },
-    /// A *ready file*, the record of which blocks of a file are downloaded, is damaged in offline mode.
+    /// A ready file is damaged in offline mode.
     ///
     /// Rebuilding the record would need the list of objects from the model's source, which is not available offline.
     #[error(

@@ -1,8 +1,7 @@
 //! Reuses the unchanged files of a model in the directory of its next version.
 //!
 //! A new version often changes only a few files. The others need not be downloaded again: hard links to them take
-//! neither time nor space. Each file has a *ready file*, which records the file's version, its inode and its downloaded
-//! blocks. The ready files show which files are complete and unchanged.
+//! neither time nor space. The [ready files](crate::ready_file) show which files are complete and unchanged.
 //!
 //! Sharing is safe, because ossc never changes a complete file. To repair a damaged file, ossc creates a new one. When
 //! ossc frees space, it skips every file that has a second hard link.

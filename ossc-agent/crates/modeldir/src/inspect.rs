@@ -1,13 +1,11 @@
 //! Inspects a model directory for `ossc-agent verify`.
 //!
-//! Beside each file of a model, a *ready file* records the file's inode and the checksums of its downloaded blocks. An
-//! incomplete file may be *hidden* in the state directory `.ossc`, where programs do not see it. The inspection checks
-//! the ready files against the inodes on disk, and can read the bytes again. Its only write is a mark that tells the
-//! next download that a file is corrupt.
+//! The inspection checks the [ready files](crate::ready_file) of visible and hidden files against the inodes on disk,
+//! and can read the bytes again. Its only write is a mark that tells the next download that a file is corrupt.
 //!
-//! The inspection needs no lock, so it also works while ossc's downloading process, the *agent*, is running. The result
-//! for a file may then be outdated at once. The rules for a valid file are those of the module `recover`, which an
-//! agent applies when it starts.
+//! The inspection needs no lock, so it also works while the agent is running. The result for a file may then be
+//! outdated at once. The rules for a valid file are those of the module `recover`, which an agent applies when it
+//! starts.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};

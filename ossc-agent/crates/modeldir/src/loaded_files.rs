@@ -1,10 +1,10 @@
 //! Lists the complete files that a load may replace or remove.
 //!
-//! A *load* fetches the objects of a model from a store into a directory. The directory may already hold an earlier
-//! version of the model, or another model. Callers use this list before a load, to learn what the load would change.
+//! A model directory may already hold an earlier version of the model, or another model. Callers use this list before a
+//! load, to learn what the load would change.
 //!
-//! The list comes from the *records*, in which earlier loads have noted each file's object and inode. An *update* is a
-//! load that replaces a version. If an update is rolled back, the files of the previous version return.
+//! The list comes from the [records](crate::ready_file), in which earlier loads have noted each file's object and
+//! inode. If an update is rolled back, the files of the previous version return.
 
 use std::collections::HashSet;
 use std::path::Path;

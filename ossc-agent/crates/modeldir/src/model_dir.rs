@@ -1,13 +1,12 @@
 //! Finds, opens, creates and removes files in the model directory by object name.
 //!
-//! ossc copies the *objects* of a store, such as `model.safetensors` in an S3 bucket, into the model directory. There
-//! are two kinds of load. The privileged *agent* shows incomplete files, and blocks their readers. A *download* shows a
-//! file only when it is complete, and so needs no privileges. The code also calls a download *ungated*.
+//! There are two kinds of load. The agent shows incomplete files, and blocks their readers. A download shows a file
+//! only when it is complete, and so needs no privileges. The code also calls a download *ungated*.
 //!
 //! The directory may also hold files of other programs, so ossc must recognize the files that are *ours*. The agent
 //! sets an extended attribute on its files, the *owner mark*, which requires CAP_SYS_ADMIN. A download may lack that
-//! capability. But ossc also keeps a *ready file* for each file, which records the inode and the downloaded blocks. So
-//! a file is ours if it has the owner mark, or if a ready file describes exactly its inode.
+//! capability. But ossc also records each file's inode in its [ready file](crate::ready_file). So a file is ours if it
+//! has the owner mark, or if a ready file describes exactly its inode.
 //!
 //! Several users may share the directory through a Unix group. The group is called a *team* if its members may replace
 //! each other's files.
@@ -458,8 +457,7 @@ impl Entry {
     /// Examines the file at this path below `dir`, without opening it for reading. `name` is the name of the file's
     /// object.
     ///
-    /// Returns `None` if the entry is missing or is a *placeholder*. A placeholder is a symbolic link with which ossc
-    /// occupies the name of an incomplete file, so that every access fails.
+    /// Returns `None` if the entry is missing or is a placeholder, through which every access fails.
     pub(super) fn find(
         dir: &File,
         path: &Path,

@@ -1,8 +1,8 @@
 //! Maintains a symbolic link that exists only while a model directory shows a whole model.
 //!
-//! The *agent* is the process that downloads a model into its *model directory*. A container may start before the
-//! agent, for example after a reboot, and would then find only a part of the model. To avoid that, the container can
-//! mount the link instead of the directory. While the link is missing, the container waits or fails.
+//! A container may start before the agent, for example after a reboot, and would then find only a part of the model. To
+//! avoid that, the container can mount the link instead of the directory. While the link is missing, the container
+//! waits or fails.
 //!
 //! The link of `/models/qwen` is `/run/ossc/models/qwen`. `/run` is in memory, so a reboot removes the link. The agent
 //! creates the link once all files are visible in the directory. The link is removed when an incomplete file is hidden

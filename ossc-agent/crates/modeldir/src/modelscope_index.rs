@@ -1,7 +1,7 @@
 //! Encodes and decodes the list of cached files that older ModelScope clients keep.
 //!
-//! Before version 1.38, the client library of the model hub ModelScope finds its cached files through this list, the
-//! *index*. ossc fills the client's cache, so the crate `hub-cache` must read and write the index too.
+//! Before version 1.38, ModelScope's client finds its cached files through this list, the *index*. ossc fills the
+//! client's cache, so the crate `hub-cache` must read and write the index too.
 //!
 //! The index is a Python pickle of `[{"Path": ..., "Revision": ...}]` (`modelscope/hub/utils/caching.py`). A pickle is
 //! a program for a stack machine. The comments below name its opcodes as Python's `pickletools.py` does.

@@ -5,7 +5,7 @@
 //! checksums, and each missing checksum costs a request. So the crate `load` first asks this module which checksums are
 //! worth requesting.
 //!
-//! No checksum is needed if ossc's own record of a file, the *ready file*, already says which object the file holds.
+//! No checksum is needed if a file's [ready file](crate::ready_file) already says which object the file holds.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Implements `ModelFiles::open`, which prepares a model directory for a download, all or nothing.
 //!
 //! This first step of a load is called the *start*. It receives the *listing*, which names the model's objects at the
-//! source. The directory may already hold files from earlier loads. Each such file has a *ready file*, which records
-//! the file's version and its downloaded blocks. The order of the steps matters:
+//! source. The directory may already hold files from earlier loads. Each such file has a
+//! [ready file](crate::ready_file). The order of the steps matters:
 //!
 //! 1. All names are checked, the directory is locked, and an update records the previous version.
 //! 2. `scan` examines each name. It hides incomplete files that an earlier run left visible, even if a later step
@@ -11,9 +11,9 @@
 //! 4. `apply` checks obstacles and free space. Only then does it create or remove files, and a failure undoes that.
 //!
 //! New files are created as hidden files in the state directory `.ossc`, and `ModelFiles::publish` later gives them
-//! their visible names. A privileged *agent* publishes files while they are incomplete, and its *gate* (a fanotify
-//! listener) blocks their readers. While the agent restarts, a *keeper* process keeps those readers blocked. A plain
-//! download has no gate (it is `Ungated`), and publishes only complete files.
+//! their visible names. An agent publishes files while they are incomplete, and its gate blocks their readers. While
+//! the agent restarts, a keeper keeps those readers blocked. A plain download has no gate (it is `Ungated`), and
+//! publishes only complete files.
 
 mod apply;
 mod scan;
@@ -151,8 +151,8 @@ pub(super) fn open(
         local_files.fill(&start.directories.model, &model_files.files);
     }
     // The replaced files may come from a first load that never finished. For example, a load into memory leaves only
-    // its small files on the disk. It leaves *placeholders*, which are symbolic links, in place of the other files.
-    // Such files do not form a version that an update has to protect, so discard them.
+    // its small files on the disk. It leaves placeholders in place of the other files. Such files do not form a version
+    // that an update has to protect, so discard them.
     if may_update
         && start.options.gating == Gating::Ungated
         && model_files.is_update()

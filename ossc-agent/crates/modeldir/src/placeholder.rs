@@ -1,16 +1,15 @@
 //! Symbolic links that stand in for hidden files, and fail every access.
 //!
-//! An incomplete file is *hidden* when nothing would block its readers: it moves into the state directory `.ossc`. A
-//! container that mounts the model directory would then see a model that merely seems to have fewer files. With a
-//! *placeholder* at the file's name, opening the file fails instead, even for root. The module `rename` creates and
-//! replaces the placeholders. The module `model_dir` lets a file take the name of a placeholder.
+//! An incomplete file is hidden when nothing would block its readers. A container that mounts the model directory would
+//! then see a model that merely seems to have fewer files. With a *placeholder* at the file's name, opening the file
+//! fails instead, even for root. The module `rename` creates and replaces the placeholders. The module `model_dir` lets
+//! a file take the name of a placeholder.
 //!
-//! The process that hides the files may be a later agent, or the keeper (which blocks readers while the agent
-//! restarts). So a file in the state directory records whether placeholders are enabled.
+//! The process that hides the files may be a later agent, or the keeper. So a file in the state directory records
+//! whether placeholders are enabled.
 //!
-//! A download (a load without privileges) creates placeholders for a second purpose. Its program runs with a preloaded
-//! library (`LD_PRELOAD`), which waits for incomplete files. The target of each placeholder tells that library where
-//! the hidden file is.
+//! A download creates placeholders for a second purpose. Its program runs with a preloaded library (`LD_PRELOAD`),
+//! which waits for incomplete files. The target of each placeholder tells that library where the hidden file is.
 //!
 //! A load can be killed at any moment, so a placeholder must be harmless if nobody removes it ([`PlaceholderKind`]).
 

@@ -1,14 +1,14 @@
 //! Tracks in memory which blocks of one file are downloaded.
 //!
-//! A program may read a file while it is still being downloaded. The *gate*, a fanotify listener, intercepts each such
-//! read and calls `covers`. If the bytes are missing, the gate blocks the reader. `covers` must be fast, so it takes no
-//! lock for blocks that are ready.
+//! A program may read a file while it is still being downloaded. The gate intercepts each such read and calls `covers`.
+//! If the bytes are missing, the gate blocks the reader. `covers` must be fast, so it takes no lock for blocks that are
+//! ready.
 //!
 //! A block is *ready* once its bytes are in the file. `File::commit` first writes the bytes, and then sets the block's
 //! bit with Release ordering. A thread that loads the set bit with Acquire ordering can therefore rely on the bytes.
 //!
-//! A *slice* is a small piece of a block. A reader may access a slice before the rest of its block has arrived. The
-//! module `ready_file` saves the bits of the blocks on disk, but not the slices.
+//! A reader may access a slice before the rest of its block has arrived. The module `ready_file` saves the bits of the
+//! blocks on disk, but not the slices.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -1,12 +1,12 @@
 //! Makes room on the disk for the new files of a model.
 //!
-//! A load begins with its *start*, in which `ModelFiles::open` makes a *plan* for each file: keep it, resume it or
-//! create it. Before any file is created, this module checks that the plans fit. Each file needs space for its data,
-//! and for its *ready file*, the record of which blocks are downloaded.
+//! The [start](crate::open) makes a plan for each file: keep it, resume it or create it. Before any file is created,
+//! this module checks that the plans fit. Each file needs space for its data, and for its
+//! [ready file](crate::ready_file).
 //!
 //! Nothing is removed if there is enough space. Otherwise, files are removed in this order:
 //!
-//! 1. Unused *hidden* files. These are in the state directory `.ossc`, where programs do not see them.
+//! 1. Unused hidden files.
 //! 2. The visible files of the old version. They are removed together, and only if that frees enough space.
 //!
 //! Files that a user has edited, and files that ossc did not create, are never removed.
@@ -80,7 +80,7 @@ pub(super) fn find_unused(directories: &Directories, start_plan: &StartPlan) -> 
 
 /// Computes the space and the inodes that a plan needs.
 ///
-/// `folders` is the number of folders that the source lists. With `in_memory`, large files are loaded into *anonymous*
+/// `folders` is the number of folders that the source lists. With `in_memory`, large files are loaded into anonymous
 /// files, which exist only in memory and need no space for their data.
 pub(super) fn space_needed(start_plan: &StartPlan, folders: usize, in_memory: bool) -> SpaceNeeded {
     let mut needed = SpaceNeeded::new(page_size() as u64);
@@ -200,8 +200,8 @@ fn is_pinned(model: &ModelDir, inherited: &InheritedFds, dir: &File, path: &Path
         return true;
     }
 
-    // The keeper, the process that keeps readers blocked while the agent restarts, may have passed on a descriptor of
-    // this file. Its fanotify mark is then still on the file, so opening the file would block.
+    // The keeper may have passed on a descriptor of this file. Its fanotify mark is then still on the file, so opening
+    // the file would block.
     if inherited.contains(metadata.ino()) {
         return false;
     }

@@ -1,22 +1,20 @@
 //! Decides which files of an earlier run are valid, and hides incomplete ones.
 //!
-//! A load may find files that an earlier run left. For each file, a *ready file* records which blocks were downloaded.
-//! The modules `open::scan` and `start_plan` trust a file without reading it if all of these are true:
+//! A load may find files that an earlier run left. Each of them has a [ready file](crate::ready_file). The modules
+//! `open::scan` and `start_plan` trust a file without reading it if all of these are true:
 //!
 //! - The ready file describes the same inode, with the same size.
-//! - The file was synced to the disk, or was written in the current *cache epoch*. An epoch ends with a reboot or a new
-//!   mount of the disk, when unsynced bytes may be lost.
+//! - The file was synced to the disk, or was written in the current [cache epoch](crate::journal).
 //! - The file's modification time has not changed.
 //!
 //! Any other file that may be complete stays visible. Once the source has been listed, the module `compare` identifies
 //! such a file by its checksums. A valid file is compared, too, if its object moved to a store with another kind of
 //! checksum.
 //!
-//! An incomplete file is *hidden*: it moves into the state directory. The earlier run's *gate* (its fanotify listener)
-//! no longer blocks the file's readers, so they would read zeros.
+//! An incomplete file is hidden. The earlier run's gate no longer blocks the file's readers, so they would read zeros.
 //!
-//! While the agent restarts, the *keeper* process keeps readers blocked. Opening a file that the keeper guards would
-//! block the agent too. The agent therefore uses the open descriptors that the keeper passes on ([`InheritedFds`]).
+//! While the agent restarts, the keeper keeps readers blocked. Opening a file that the keeper guards would block the
+//! agent too. The agent therefore uses the open descriptors that the keeper passes on ([`InheritedFds`]).
 
 use std::fs::File;
 use std::os::fd::OwnedFd;

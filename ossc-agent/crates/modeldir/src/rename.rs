@@ -1,16 +1,14 @@
 //! Renames a model's files between their hidden and their visible names.
 //!
-//! Programs must not read an incomplete file unprotected. So the agent (the process that loads the model) creates each
-//! file *hidden*, in the folder `incoming` of the state directory `.ossc`. *Publishing* moves the file to its visible
-//! name in the model directory. A file of an earlier version, the *former* file, may still have that name. The former
-//! file is then kept as a backup.
+//! Programs must not read an incomplete file unprotected. So the agent creates each file hidden, in the folder
+//! `incoming` of the state directory `.ossc`. Publishing moves the file to its visible name in the model directory. The
+//! [former](crate::start_plan) file may still have that name. The former file is then kept as a backup.
 //!
-//! When the agent hides a file again, it leaves a *placeholder* at the visible name. A placeholder is a symbolic link
-//! that fails every access.
+//! When the agent hides a file again, it leaves a [placeholder](crate::placeholder) at the visible name.
 //!
-//! These renames never destroy a file that the agent did not create. The agent recognizes its files by an extended
-//! attribute, the *owner mark*. But another process can replace a file between that check and the rename. So the moved
-//! file is checked again afterwards, and is moved back if it is not the agent's.
+//! These renames never destroy a file that the agent did not create. The agent recognizes its files by the
+//! [owner mark](crate::model_dir). But another process can replace a file between that check and the rename. So the
+//! moved file is checked again afterwards, and is moved back if it is not the agent's.
 //!
 //! A `Rollback` collects the steps that undo these changes if the load cannot start.
 

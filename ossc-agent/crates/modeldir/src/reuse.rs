@@ -1,9 +1,8 @@
 //! Fills new files from identical local files, instead of fetching them.
 //!
-//! A model's next version often shares files with the previous one. Beside each file in a model directory, a *ready
-//! file* records the object that the file was downloaded from, and the checksums of its blocks. This module compares
-//! those records with the objects that are about to be fetched. The new files are still *hidden* in the state directory
-//! `.ossc`, where programs do not see them.
+//! A model's next version often shares files with the previous one. Each file's [ready file](crate::ready_file) records
+//! the object that the file was downloaded from, and the checksums of its blocks. This module compares those records
+//! with the objects that are about to be fetched. The new files are still hidden.
 //!
 //! A file in the same model directory can be reused, whatever its name, in two cases: it has the new object's digest,
 //! or it was loaded from the same key with the same ETag.

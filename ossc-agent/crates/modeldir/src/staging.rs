@@ -1,15 +1,14 @@
 //! Manages a staging directory: a model directory whose complete files move elsewhere.
 //!
-//! A download (a *load*) writes a model's files into a model directory. For each file, a *ready file* records which
-//! blocks are downloaded. An incomplete file may be *hidden* in the state directory `.ossc`, where programs do not see
-//! it.
+//! A load writes a model's files into a model directory, and keeps a [ready file](crate::ready_file) for each. An
+//! incomplete file may be hidden.
 //!
 //! The caller moves the complete files away, for example into the cache of a model hub's client library. A moved file
 //! keeps its inode, so its ready file still describes it. A later load can therefore link the file back to its name in
 //! the model directory, and use it again.
 //!
-//! A reboot or an unmount may lose the bytes that were not synced. So each ready file names its *cache epoch*, the
-//! period between two such events in which it was written.
+//! A reboot or an unmount may lose the bytes that were not synced. So each ready file names its
+//! [cache epoch](crate::journal).
 
 use std::collections::HashSet;
 use std::fs;

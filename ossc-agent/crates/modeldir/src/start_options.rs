@@ -1,14 +1,7 @@
 //! Options for preparing a model directory, and which old files that step may remove.
 //!
-//! Every load begins with a *start*, in which `ModelFiles::open` creates or resumes the files in the model directory.
-//! Each file has a *ready file*, which records the blocks that are downloaded.
-//!
-//! The privileged loader, the *agent*, shows incomplete files to programs. Its *gate* uses fanotify to block each
-//! reader until its bytes have arrived. While the agent restarts, a separate process, the *keeper*, keeps these readers
-//! blocked.
-//!
-//! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] together describe the mode of a start. Any combination is
-//! possible.
+//! [`Gating`], [`DirectoryRole`] and [`ObjectsFrom`] together describe the mode of a [start](crate::open). Any
+//! combination is possible.
 
 use std::collections::HashSet;
 use std::os::fd::OwnedFd;

@@ -3,16 +3,15 @@
 //! A lock reserves the directory for one load (see the module `lock`). The directory has two subdirectories, in which
 //! files are named by a hash of their object's name:
 //!
-//! - `ready/` holds a *ready file* for each object, which records the downloaded blocks. While the object is
-//!   incomplete, a *journal* beside the ready file lists newly written blocks.
+//! - `ready/` holds a [ready file](crate::ready_file) for each object. While the object is incomplete, a journal beside
+//!   the ready file lists newly written blocks.
 //! - `incoming/` holds the *hidden* data files, which no program may see.
 //!
 //! Ready files are replaced by a rename. So another process sees either the whole old file or the whole new file.
 //!
 //! The directory must belong to the agent's user, and no other user may write in it. Otherwise nothing in it is trusted
-//! (see the module `trust`). The exception is a model directory that belongs to a *team*: a Unix group whose members
-//! may replace each other's files. Other users may read the state directory only while it holds no hidden file (see the
-//! module `access`).
+//! (see the module `trust`). The exception is a model directory that belongs to a [team](crate::model_dir). Other users
+//! may read the state directory only while it holds no hidden file (see the module `access`).
 
 mod access;
 mod adopt;
@@ -60,8 +59,7 @@ pub use self::lock::{LOCK_TIMEOUT, UsageLock, is_locked};
 
 /// The size of a page. A write of at most one page is never interrupted halfway.
 const PAGE_BYTES: usize = 4096;
-/// The suffix of the small files that record the contents of a *layer*, an archive in a container registry (see the
-/// module `unpacked`).
+/// The suffix of the small files that record the contents of a layer (see the module `unpacked`).
 pub(super) const LAYER_SUFFIX: &str = ".layer";
 /// The suffix of the hidden files that are unpacked from a layer.
 pub(super) const UNPACKED_SUFFIX: &str = ".unpacked";
@@ -421,7 +419,7 @@ impl StateDir {
         self.remove_ready(&earlier_name(hash))
     }
 
-    /// Marks the earlier version of a name as *kept aside*: its hidden file is not removed when the update finishes.
+    /// Marks the earlier version of a name as kept aside: its hidden file is not removed when the update finishes.
     ///
     /// Returns whether the version carries that mark afterwards.
     pub(super) fn keep_aside(&self, hash: &str) -> bool {

@@ -10,9 +10,8 @@
 //! 3. `ModelFiles::open` prepares the model directory, and *adopts* each verified file: it renames the file instead of
 //!    creating an empty one. The index stays.
 //!
-//! The unpacked files are not synced, so a reboot or a remount of the disk may lose their bytes. The period between two
-//! such events is a *cache epoch*. Each file's name contains a hash of the epoch, so that a file of an earlier epoch is
-//! never adopted.
+//! The unpacked files are not synced, so a reboot or a remount of the disk may lose their bytes. Each file's name
+//! contains a hash of the [cache epoch](crate::journal), so that a file of an earlier epoch is never adopted.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -118,7 +117,7 @@ impl UnpackedFiles {
 
     /// Creates the files into which the layers are downloaded, one for each of `layers`, with blocks of 2 MiB.
     ///
-    /// These files are *streamed*: they pass their blocks to the code that unpacks the layer, instead of storing them.
+    /// These files are streamed: they pass their blocks to the code that unpacks the layer, instead of storing them.
     /// They do not keep the directory locked.
     pub fn streams(&self, layers: Vec<Object>) -> Result<ModelFiles> {
         let path = self.directories.model.path();

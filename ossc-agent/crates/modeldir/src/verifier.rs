@@ -4,9 +4,9 @@
 //! files, and for the command `verify`.
 //!
 //! A single thread does not keep a fast disk busy. So a file is divided into *pieces*, and several threads compute a
-//! CRC-64 of each piece. The store may also state a *digest* of the whole file, such as a SHA-256. A [`Hasher`]
-//! computes a digest, and needs its bytes in order. Some digests can be split into ranges, each with its own hasher and
-//! thread. For the others, one thread reads the whole file.
+//! CRC-64 of each piece. The store may also state a digest of the whole file, such as a SHA-256. A [`Hasher`] computes
+//! a digest, and needs its bytes in order. Some digests can be split into ranges, each with its own hasher and thread.
+//! For the others, one thread reads the whole file.
 
 mod hasher;
 

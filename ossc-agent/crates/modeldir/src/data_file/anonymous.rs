@@ -5,12 +5,8 @@
 //! may also stand in for a complete file that would be slow to read from its disk.
 //!
 //! An anonymous file is fetched and verified like any other file, but it does not survive the process. So its bytes are
-//! also copied to the disk, into a *hidden* file in the state directory `.ossc`. [`File::save_blocks`] copies blocks
-//! during the download, and [`File::write_behind`] copies the rest afterwards. The hidden file is then *published*: it
-//! moves to its visible name in the model directory.
-//!
-//! A block is *ready* once it is downloaded. After a checksum mismatch, blocks are *invalidated*, which marks them as
-//! not ready. A file's *generation* counts how often that has happened.
+//! also copied to the disk, into a hidden file in the state directory `.ossc`. [`File::save_blocks`] copies blocks
+//! during the download, and [`File::write_behind`] copies the rest afterwards. The hidden file is then published.
 
 use std::collections::HashSet;
 use std::fs;

@@ -1,7 +1,7 @@
 //! Tracks which blocks of a file are downloaded, and their checksums.
 //!
 //! Many threads write blocks into the file at the same time. Once a block's bytes are in the file, its writer *commits*
-//! the block, which marks it as *ready*.
+//! the block, which marks it as ready.
 //!
 //! Ready blocks can be *invalidated*, for example because the file's checksum has turned out wrong. An invalidation
 //! waits until no thread is writing or committing, and then increments the file's *generation*. A writer that started

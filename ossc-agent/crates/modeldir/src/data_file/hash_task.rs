@@ -1,8 +1,8 @@
 //! Reads downloaded bytes back from several files, and hashes them together on one thread.
 //!
 //! A finished file is compared with the digest that its store reports. Hashing starts during the download, with the
-//! blocks that are *ready* (fully written). A *task* continues one hash: that of a whole file, or of one *part* of a
-//! multipart upload. Tasks run together because vector instructions can calculate up to 16 MD5s at once.
+//! blocks that are ready. A *task* continues one hash: that of a whole file, or of one *part* of a multipart upload.
+//! Tasks run together because vector instructions can calculate up to 16 MD5s at once.
 //!
 //! The crate `fetch` decides which tasks run together, and when. Between two tasks, the module `verification` keeps the
 //! state of the hash.

@@ -1,17 +1,17 @@
 //! Keeps a model file and the record of its progress consistent on the disk.
 //!
 //! A download may be killed at any moment, and the next run must know which blocks it can trust. So each file has a
-//! *ready file*, which lists the blocks that are *ready* (downloaded and valid). Between two writes of the ready file,
-//! each new block is appended to a *journal*. This module takes a file through these steps:
+//! [ready file](crate::ready_file). Between two writes of the ready file, each new block is appended to a
+//! [journal](crate::journal). This module takes a file through these steps:
 //!
 //! 1. `restore` reads what an earlier run has recorded.
 //! 2. `publish` moves the file from the hidden directory `.ossc` to its visible name. If the file is incomplete, the
-//!    *gate* (a fanotify listener) blocks its readers until their bytes have arrived.
+//!    gate blocks its readers until their bytes have arrived.
 //! 3. `persist` updates the ready file.
 //! 4. `make_durable` syncs the complete file, so that it survives a power loss.
 //! 5. `evict` may later free the file's bytes.
 //!
-//! An *anonymous* file exists only in memory, so it has no name, ready file or journal.
+//! An [anonymous](super::anonymous) file has no name, ready file or journal.
 //!
 //! `ModelFiles` makes one of these calls at a time for each file. If the disk reports that it lost bytes of a file,
 //! every block of that file is marked as not ready.
@@ -129,7 +129,7 @@ impl File {
 
     /// Marks a complete file of another program as ossc's own.
     ///
-    /// ossc recognizes its own files by the extended attribute `trusted.ossc`, the *owner mark*.
+    /// ossc recognizes its own files by the owner mark, `trusted.ossc`.
     pub(crate) fn ensure_owner_mark(&self) -> Result<()> {
         let own_files = self.directories.model.own_files();
         // The file must stay exactly as it is, so remember its inode in memory instead of setting the attribute.

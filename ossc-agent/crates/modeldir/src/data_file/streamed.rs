@@ -3,8 +3,7 @@
 //! A layer of a container image is an archive, which is unpacked while it downloads (module `unpacked`). Storing the
 //! archive itself would be a waste, so it is a *streamed* file. The crate `fetch` downloads its blocks into memory
 //! buffers, but only up to the offset that the reader has requested. The reader is the code that unpacks the archive.
-//! It takes each block once the block is *ready* (fully downloaded), verifies the bytes, and says when the file is
-//! complete.
+//! It takes each block once the block is ready, verifies the bytes, and says when the file is complete.
 
 use std::collections::HashMap;
 use std::io;

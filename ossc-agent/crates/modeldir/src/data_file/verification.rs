@@ -1,9 +1,8 @@
-//! Verifies a downloaded file against the checksums of its object, the file in the store.
+//! Verifies a downloaded file against the checksums of its object.
 //!
-//! A file arrives in blocks, in any order. A block is *ready* once it is written, and the *ready file* on the disk
-//! records these blocks. A file is *full* when all its blocks are ready. It is *complete* once `File::finalize` has
-//! also checked it. After a mismatch, blocks are *invalidated*, so that they are fetched again. The file's *generation*
-//! counts these invalidations.
+//! A file arrives in blocks, in any order. A file is *full* when all its blocks are ready. It is *complete* once
+//! `File::finalize` has also checked it. After a mismatch, blocks are [invalidated](super::blocks), so that they are
+//! fetched again.
 //!
 //! Each block has a CRC-64, and these combine into the CRC-64 of the file. Any other digest, such as SHA-256, must be
 //! computed from the bytes. The crate `fetch` does that during the load ([`File::take_hash_tasks`]), while the bytes
@@ -464,7 +463,7 @@ impl File {
         combine_crcs(self.object.polynomial, self.layout, crcs)
     }
 
-    /// Marks the file as *unproven*, such as a file that another program has written.
+    /// Marks the file as unproven, such as a file that another program has written.
     ///
     /// An unproven file has no missing bytes, but they have not been compared with the object yet.
     pub(crate) fn set_unproven(&self, expected: UnprovenFile) {

@@ -1,16 +1,15 @@
 //! Writes downloaded bytes into a file, and marks the finished blocks as readable.
 //!
-//! A file is downloaded in *blocks*, which many threads write at the same time. Once all bytes of a block are written,
-//! its writer *commits* the block. The block is then *ready*, and programs may read it. A program that waits can get
-//! its bytes sooner, because a block consists of small *slices* that can become readable one by one.
+//! Many threads write the [blocks](ossc_base::Layout) of a file at the same time. Once all bytes of a block are
+//! written, its writer [commits](super::blocks) the block. The block is then ready, and programs may read it. A program
+//! that waits can get its bytes sooner, because the slices of a block can become readable one by one.
 //!
-//! Ready blocks may be *invalidated* (marked as not ready), for example after a wrong checksum. The file's *generation*
-//! counts these invalidations. It tells a writer that its earlier bytes may be gone. For the next run, a *ready file*
-//! in the state directory records which blocks are ready.
+//! Ready blocks may be invalidated, for example after a wrong checksum. The file's generation then tells a writer that
+//! its earlier bytes may be gone. For the next run, the [ready file](crate::ready_file) records which blocks are ready.
 //!
-//! The file's modification time should be that of the *object*, which is the original in the store. The kernel changes
-//! the time with each write, so this module sets it back: after each write while writes are rare, and otherwise with
-//! the next commit. The time of the last status change (ctime) cannot be set back.
+//! The file's modification time should be that of its [object](ossc_base::Object). The kernel changes the time with
+//! each write, so this module sets it back: after each write while writes are rare, and otherwise with the next commit.
+//! The time of the last status change (ctime) cannot be set back.
 
 use std::fs;
 use std::io::{self, Read as _, Seek as _};

@@ -1,6 +1,6 @@
 //! Decides whether other users may read the state directory.
 //!
-//! ossc keeps its records in the *state directory* `.ossc`, inside the model directory:
+//! The directory has these two folders:
 //!
 //! ```text
 //! .ossc/incoming/   hidden files: data that programs must not see, such as incomplete downloads
@@ -13,8 +13,8 @@
 //! The ready files name the model's source, so sharing follows the umask, as the model's files do. The directory also
 //! contains a lock file and some sockets, but other users still cannot connect to the sockets.
 //!
-//! A model directory may belong to a *team*, a Unix group whose members may replace each other's files. The members
-//! always have access, so that each of them can continue another member's load.
+//! A model directory may belong to a [team](crate::model_dir). The members always have access, so that each of them can
+//! continue another member's load.
 
 use std::fs::File;
 use std::io;
@@ -111,7 +111,7 @@ impl Access {
 
     /// Lets other users read everything, unless the directory contains a hidden file.
     ///
-    /// An update may keep the files of the earlier version *aside* in `incoming`. Those files do not prevent sharing,
+    /// An update may keep the files of the earlier version aside in `incoming`. Those files do not prevent sharing,
     /// because they are complete and were visible before.
     pub(super) fn share(&self) -> io::Result<()> {
         let mut is_shared = lock(&self.is_shared);

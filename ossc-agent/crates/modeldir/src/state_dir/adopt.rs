@@ -1,8 +1,6 @@
 //! Takes over a state directory that other users own or can write.
 //!
-//! Each model directory keeps the state of its download in the *state directory* `.ossc`. That directory contains a
-//! lock file, the incomplete data files, and the *ready files*. A ready file records which blocks of one data file are
-//! downloaded.
+//! The state directory contains a lock file, the incomplete data files, and the [ready files](crate::ready_file).
 //!
 //! A user who can write there could replace a file with a hard link, and so redirect root's writes to another file. So
 //! this module moves the files into a new directory, which belongs to this process's user.
@@ -174,8 +172,7 @@ pub(super) fn take_over(model: &ModelDir, old: &File, path: &Path) -> Result<Arc
 
 /// Empties the `old` state directory, and moves this user's sockets to the `new` directory.
 ///
-/// A keeper may still be listening on these sockets. The keeper is the process that keeps the readers of incomplete
-/// files blocked while the downloading agent restarts.
+/// A keeper may still be listening on these sockets.
 fn empty_old(old: &File, new: &File) -> io::Result<()> {
     for name in file_names(old)? {
         let metadata = open_path(old, &name).and_then(|found| found.metadata());

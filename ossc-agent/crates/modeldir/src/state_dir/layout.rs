@@ -1,7 +1,7 @@
 //! File names and permissions inside the state directory, where a download keeps its progress.
 //!
-//! Each file of the model has a *data file* with its bytes, and a *ready file* that records which of its blocks have
-//! been downloaded. Below, `HASH` stands for the hash of the model file's name.
+//! Each file of the model has a data file and a [ready file](crate::ready_file). Below, `HASH` stands for the hash of
+//! the model file's name.
 //!
 //! ```text
 //! MODEL_DIR/.ossc/
@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The state directory is *private* to its owner while `incoming/` contains files, because they may be incomplete.
-//! Otherwise it can be *shared*, so that other users can read it.
+//! Otherwise it can be [shared](super::access).
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -1,13 +1,13 @@
 //! Reserves a model's state directory for one process, with a lock file.
 //!
-//! The *state directory* (`.ossc` in the model directory) holds the progress of a download, so two processes must not
-//! change it at once. The lock is flock(2). What a second process does depends on the holder:
+//! The state directory holds the progress of a download, so two processes must not change it at once. The lock is
+//! flock(2). What a second process does depends on the holder:
 //!
-//! - A running download (a *load*) writes its pid into the lock file. The second process fails at once, and names that
-//!   pid in its message.
+//! - A running load writes its pid into the lock file. The second process fails at once, and names that pid in its
+//!   message.
 //! - Any other holder releases the lock soon, so the second process waits. One such holder is a process that checks or
-//!   cleans the directory after the downloading *agent* was killed. Another is a child of the killed agent, which has
-//!   the agent's descriptor between fork and exec.
+//!   cleans the directory after the agent was killed. Another is a child of the killed agent, which has the agent's
+//!   descriptor between fork and exec.
 
 use std::fs::{self, File};
 use std::os::fd::AsFd;

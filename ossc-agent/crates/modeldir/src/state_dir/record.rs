@@ -1,8 +1,8 @@
 //! Reads the record of which blocks of one model file are downloaded.
 //!
-//! The state directory of a model has a folder `ready/`, with one *ready file* for each of the model's files (*data
-//! files*). A ready file is named after the hash of its data file's name. Blocks that arrived after the ready file was
-//! written are listed in a second file, the *journal*.
+//! The state directory of a model has a folder `ready/`, with one [ready file](crate::ready_file) for each data file. A
+//! ready file is named after the hash of its data file's name. Blocks that arrived after the ready file was written are
+//! listed in the [journal](crate::journal).
 
 use std::fs::File;
 use std::io;

@@ -1,12 +1,11 @@
 //! Decides whether a state directory is used as it is, taken over, or refused.
 //!
-//! The *state directory* is `.ossc` in a model directory. Its *ready files* record which blocks of each model file are
-//! downloaded. A user who can write there could pass off missing bytes as downloaded. So the privileged *agent* trusts
-//! only a state directory that no other user can write.
+//! A user who can write the [ready files](crate::ready_file) could pass off missing bytes as downloaded. So the agent
+//! trusts only a state directory that no other user can write.
 //!
-//! An unprivileged *download* must also work in two places where no such directory can exist:
+//! An unprivileged download must also work in two places where no such directory can exist:
 //!
-//! - The model directory of a *team*, which is a Unix group whose members may replace each other's files.
+//! - The model directory of a [team](crate::model_dir).
 //! - A file system that gives all files a fixed owner or mode, such as NFS with `root_squash`, SMB or exFAT.
 
 use std::fs::File;

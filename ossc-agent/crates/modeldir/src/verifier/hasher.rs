@@ -5,8 +5,7 @@
 //!
 //! The segments depend on the kind of digest:
 //!
-//! - An S3 object that was uploaded in parts may have a *composite* checksum, the digest of the parts' digests. Each
-//!   part is a segment.
+//! - An S3 object that was uploaded in parts may have a composite checksum. Each part is a segment.
 //! - For a CRC32, the segments are ranges of a fixed size, because their CRCs can be combined.
 //! - For any other digest, the whole file is one segment.
 
@@ -228,7 +227,7 @@ impl Hasher {
 
     /// Adds the next bytes to each hasher, like [`Self::update`].
     ///
-    /// This is faster than separate calls for MD5, because several MD5s can be computed together, each in one *lane*.
+    /// This is faster than separate calls for MD5, because several MD5s can be computed together, each in one lane.
     pub(crate) fn update_all(hashers: &mut [(&mut Self, &[u8])]) {
         let mut lanes = Vec::new();
         let mut hashed_lengths = Vec::new();
