@@ -6,8 +6,8 @@
 //! The bytes come from a connection or from a file, and pass through a [`PieceBuffer`]. If the connection uses no TLS
 //! and the body has no encoding, a [`Sink`] can instead receive the bytes directly from the socket.
 //!
-//! The body may also be a *term* of Xet, the storage system of Hugging Face. A term is a run of possibly compressed
-//! chunks, which this module unpacks while it receives them.
+//! The body may also be a term of [Xet](crate::xet), whose possibly compressed chunks this module unpacks while it
+//! receives them.
 //!
 //! A body that ends early, stalls or stays below the minimum rate is an error. The connection is closed after an error,
 //! and also when a body is dropped before its end. If the connection were reused, the unread rest of the body would be

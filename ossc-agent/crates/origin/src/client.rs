@@ -1,7 +1,6 @@
 //! The client that lists, probes and connects to the sources of a model.
 //!
-//! A *source* is a bucket, a repository on a model hub such as Hugging Face, an image in a container registry, or a
-//! directory. One model may combine several sources. Their files are called *objects*.
+//! One model may combine several sources.
 //!
 //! A download first lists the objects with the `Client`. Each worker then gets its own `Connection` for the data. The
 //! `probe_` methods serve the command `ossc-agent doctor`, which diagnoses a user's setup.
@@ -32,7 +31,7 @@ use ossc_base::{ByteRange, Nic, Object, SourceId, lock};
 use ossc_http::request_observer::{Observers, RequestObserver};
 use ossc_telemetry::metrics;
 
-/// The duration of a listing from which its store counts as *distant*, that is, as having a long round-trip time.
+/// The duration of a listing from which its store counts as distant.
 ///
 /// The connection controller, which chooses the number of connections for the download, uses more connections for a
 /// distant store. The client therefore opens the additional connections in advance, during the listing.

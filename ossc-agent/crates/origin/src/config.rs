@@ -1,8 +1,7 @@
 //! The settings for downloading a model from one source.
 //!
-//! A *source* is what a URL such as `s3://bucket/prefix/` or `hf://org/name` names. Its *kind* is the type of server: a
-//! bucket store such as S3 or Alibaba Cloud OSS, a container registry, a directory, or a *hub*. A hub is a model
-//! registry such as Hugging Face or ModelScope, which has repositories instead of buckets.
+//! A URL such as `s3://bucket/prefix/` or `hf://org/name` names a source. The source's *kind* is the type of server: a
+//! bucket store such as S3 or Alibaba Cloud OSS, a container registry, a directory, or a hub.
 //!
 //! The crate `config` fills in the settings that all kinds share, and [`Kind::configure`] fills in the rest. Secrets
 //! are wiped on drop and never printed.

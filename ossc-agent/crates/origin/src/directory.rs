@@ -1,4 +1,4 @@
-//! Lists and reads a directory, usually on a shared file system.
+//! Lists and reads a directory, usually on a shared file system (a *share*).
 //!
 //! A directory is the only kind of source that does not use HTTP. Files are opened only for reading, and only on the
 //! threads of `thread_pool`. The code for the URLs and the settings of this kind of source is in

@@ -1,8 +1,7 @@
 //! Finds out once how to address a model's source, and remembers the result.
 //!
-//! A *source* is a place that a model is loaded from, such as a bucket. Before the first request, ossc may have to
-//! discover the bucket's region. It must also know the *addressing style*: whether the bucket goes into the host name
-//! (`BUCKET.HOST/KEY`) or into the path (`HOST/BUCKET/KEY`). This discovery is called *locating* the source.
+//! Before the first request, ossc may have to discover the bucket's region. It must also know the
+//! [addressing style](crate::AddressingStyle). This discovery is called *locating* the source.
 //!
 //! The result can be saved and restored, so that another process need not repeat the discovery.
 

@@ -4,7 +4,7 @@
 //! parallel, and the others would be rejected too. So all requests to that server share one `Pause`, and wait for it
 //! before they are sent.
 //!
-//! Each source of a model has its own `Pause`. Xet, the storage system of Hugging Face, has a separate `Pause`.
+//! Each source of a model has its own `Pause`. [Xet](crate::xet) has a separate `Pause`.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Remembers at which address each file of a model hub can be downloaded.
 //!
-//! A *hub*, such as Hugging Face, either serves a file itself or redirects to a presigned address in its storage.
+//! A hub either serves a file itself or redirects to a presigned address on another server, the hub's *storage*.
 //! Container registries work in the same way. Following the redirect for every range would cost a round trip each time.
 //! So the address, called the file's *route*, is shared by all connections until it expires.
 //!

@@ -1,9 +1,8 @@
 //! Saves what a client has learned while listing a source, for another client.
 //!
-//! A *client* is ossc's connection to the sources of a model, such as a bucket or a model hub. One process often lists
-//! the model's files, and another process downloads them. Besides the names, a listing finds the bucket's region, and
-//! resolves a branch or a tag to one fixed version. With this saved state, the second client fetches the same version
-//! without listing again. The state contains no credentials.
+//! One process often lists the model's files, and another process downloads them. Besides the names, a listing finds
+//! the bucket's region, and resolves a branch or a tag to one fixed version. With this saved state, the second client
+//! fetches the same version without listing again. The state contains no credentials.
 //!
 //! A second client in the same process also takes over the idle connections of the first.
 

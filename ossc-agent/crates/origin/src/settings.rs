@@ -1,8 +1,7 @@
 //! The environment variables and settings that determine a source's endpoint and credentials.
 //!
-//! A *source* is a place that a model comes from, such as `s3://bucket/model`. Each kind of store has its own rules for
-//! finding keys. The code for each store reads the flags and the environment through `Settings`, and reports a mistake
-//! as a `SettingError`.
+//! Each kind of store has its own rules for finding keys. The code for each store reads the flags and the environment
+//! through `Settings`, and reports a mistake as a `SettingError`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Gives HTTP servers and local directories one interface for listing a model's files.
 //!
-//! The files of a *source* are called *objects*. This module handles only their metadata. The module `connection` reads
+//! This module handles only the metadata of a source's [objects](ossc_base::Object). The module `connection` reads
 //! their bytes.
 
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Finds out where Xet, Hugging Face's storage system, keeps a file in compressed form.
 //!
-//! A file on the *hub* (Hugging Face's server) can be downloaded in two ways. *Plain HTTP* uses the file's ordinary
-//! download address. Xet delivers the same bytes compressed, so less has to be transferred.
+//! A file on the hub can be downloaded in two ways. *Plain HTTP* uses the file's ordinary download address. Xet
+//! delivers the same bytes compressed, so less has to be transferred.
 //!
 //! Xet splits files into *chunks*, and packs the chunks into storage objects called *xorbs*. A *term* is a run of
 //! consecutive chunks in one xorb, of up to 64 MiB. A file is a sequence of terms:
@@ -10,8 +10,8 @@
 //! file = xorb A, chunks 0..900  |  xorb B, chunks 20..500  |  xorb A, chunks 950..1000
 //! ```
 //!
-//! To read a range of a file, ossc first sends a *query* to Xet. The response, called a *reconstruction*, lists the
-//! terms of that range. This module sends the queries and caches the responses.
+//! To read a range of a file, ossc first sends a *query* to Xet. The [reconstruction](self::reconstruction) in the
+//! response lists the terms of that range. This module sends the queries and caches the responses.
 //!
 //! A reconstruction does not say where the chunks inside a term begin, so a term can only be read from its start. ossc
 //! therefore uses Xet only for requests that read a whole term, and plain HTTP for the others. After a request to Xet

@@ -1,7 +1,7 @@
 //! Builds the signed head of a GET once, and reuses it for many ranges.
 //!
-//! The *head* is the request line and the headers. A download sends many requests for the same object, and they differ
-//! only in `Range`. That header is not signed, so one signature serves all of them.
+//! A download sends many requests for the same object, and they differ only in `Range`. That header is not signed, so
+//! one signature serves all of them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,8 +1,7 @@
 //! Caches the access keys of a client, and renews them before they expire.
 //!
-//! Requests to a *store*, such as S3, are signed with access keys. The keys come from a *credential source*, such as a
-//! file or a cloud's metadata service, and may be temporary. All connections of a client share one cache, from any
-//! thread.
+//! Requests to a store are signed with access keys. The keys come from a [credential source](super::source), and may be
+//! temporary. All connections of a client share one cache, from any thread.
 //!
 //! Shortly before the keys expire, one caller renews them, while the other callers continue with the old keys. A failed
 //! renewal is not an error as long as the old keys are valid. If the store rejects the keys, the cache renews them at

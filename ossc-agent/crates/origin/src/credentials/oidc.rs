@@ -2,8 +2,7 @@
 //!
 //! An OIDC (OpenID Connect) token is a signed statement of a pod's identity. Pods receive such tokens in Alibaba
 //! Cloud's Kubernetes service ACK (through the feature RRSA) and in AWS's EKS (through the feature IRSA). The cloud's
-//! Security Token Service (STS) exchanges the token for the keys of a *role*, a named set of permissions. This is
-//! called *assuming* the role.
+//! Security Token Service (STS) exchanges the token for the keys of a role. This is called *assuming* the role.
 //!
 //! The request to STS is not signed, because the token itself proves the identity. The token file is read again at each
 //! renewal, because Kubernetes rotates the token.

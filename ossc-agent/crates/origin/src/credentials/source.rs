@@ -1,8 +1,8 @@
 //! Fetches the keys or the token with which requests to a store are authenticated.
 //!
-//! A store is a bucket or a model hub. The settings select one `CredentialSource` for it, such as environment variables
-//! or a file. This module handles the sources that several clouds have in common. A source that is specific to one
-//! cloud lives in that cloud's module, and implements [`CredentialProvider`].
+//! The settings select one `CredentialSource` for a store, such as environment variables or a file. This module handles
+//! the sources that several clouds have in common. A source that is specific to one cloud lives in that cloud's module,
+//! and implements [`CredentialProvider`].
 
 use std::fmt::Debug;
 use std::fs::File;

@@ -1,9 +1,8 @@
 //! Runs the system calls that read a model from a directory, on separate threads.
 //!
-//! A model's source can be a directory instead of a bucket. That directory is often on a network file system, a
-//! *share*. If NFS is mounted with the option `hard`, a system call blocks until the file server is back. So callers
-//! hand their calls to this pool as *jobs*, and wait with a timeout. The process does not wait for the pool's threads
-//! when it exits.
+//! A model's source can be a directory instead of a bucket. That directory is often on a share. If NFS is mounted with
+//! the option `hard`, a system call blocks until the file server is back. So callers hand their calls to this pool as
+//! *jobs*, and wait with a timeout. The process does not wait for the pool's threads when it exits.
 //!
 //! ossc may read the directory on behalf of another user. The threads then act as that user.
 

@@ -1,7 +1,7 @@
 //! The results of listing a model's files in a source, such as a bucket.
 //!
-//! Each file is an *object*. An object's *key* is its full path in the bucket, such as `qwen/config.json`. Its *name*
-//! is its path within the model, such as `config.json`.
+//! An [object](ossc_base::Object)'s *key* is its full path in the bucket, such as `qwen/config.json`. Its *name* is its
+//! path within the model, such as `config.json`.
 
 use ossc_base::Object;
 

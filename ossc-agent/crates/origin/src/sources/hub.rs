@@ -1,8 +1,7 @@
 //! Code that is shared by the two model hubs, Hugging Face and ModelScope.
 //!
-//! A hub is a web service that stores each model as a Git repository. This file chooses the hub's address (its
-//! *endpoint*) and the access token, and turns the hub's errors into advice for the user. The submodules handle URLs,
-//! listings and the download addresses of files.
+//! A hub stores each model as a Git repository. This file chooses the hub's endpoint and the access token, and turns
+//! the hub's errors into advice for the user. The submodules handle URLs, listings and the download addresses of files.
 
 pub(crate) mod formats;
 mod open;

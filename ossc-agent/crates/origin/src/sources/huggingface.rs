@@ -1,7 +1,6 @@
 //! Hugging Face and its mirrors as a kind of source.
 //!
-//! The settings come from the environment variables of huggingface_hub, the Python client. "The hub" is the server that
-//! hosts the repositories, and Xet is the system in which Hugging Face stores large files.
+//! The settings come from the environment variables of huggingface_hub, the Python client.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};

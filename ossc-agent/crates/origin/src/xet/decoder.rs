@@ -1,8 +1,7 @@
-//! Unpacks a response from Xet, the storage system of Hugging Face, while the response arrives.
+//! Unpacks a response from Xet while the response arrives.
 //!
-//! Xet splits files into *chunks*, and stores many chunks together in a blob called a *xorb*. A file is described as a
-//! list of *terms*. Each term is a run of consecutive chunks in one xorb. In the xorb, each chunk has a header, and may
-//! be compressed ("packed"). The format is described at huggingface.co/docs/xet/xorb.
+//! In a xorb of [Xet](crate::xet), each chunk has a header, and may be compressed ("packed"). The format is described
+//! at huggingface.co/docs/xet/xorb.
 //!
 //! This module does no I/O. The caller requests a term's range of the xorb, and then repeats three steps: it receives
 //! bytes into `room`, reports them with `advance`, and collects the file's bytes with `take`.

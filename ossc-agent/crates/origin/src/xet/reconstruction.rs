@@ -1,8 +1,7 @@
 //! Parses and checks the response in which Xet says where a file's bytes are stored.
 //!
-//! Xet, the storage system of Hugging Face, does not store whole files. It splits them into *chunks*, and packs the
-//! compressed chunks into storage objects called *xorbs*. To download a range of a file, a client first asks for its
-//! *reconstruction*. That response lists *terms*, each a run of chunks in one xorb, and presigned URLs for the xorbs.
+//! To download a range of a file, a client first asks [Xet](crate::xet) for its *reconstruction*. That response lists
+//! the range's terms, and presigned URLs for the xorbs.
 //!
 //! A wrong reconstruction would put bytes at wrong offsets of the file, so its numbers are checked here. The format is
 //! described at huggingface.co/docs/xet/download-protocol (version 2 of the API).

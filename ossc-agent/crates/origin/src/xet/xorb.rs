@@ -1,4 +1,4 @@
-//! Sizes in the format of a xorb, the storage object that contains Xet's chunks.
+//! Sizes in the format of a xorb of Xet.
 //!
 //! The modules `decoder` and `reconstruction` check their input against these sizes. The format is described at
 //! huggingface.co/docs/xet/xorb.

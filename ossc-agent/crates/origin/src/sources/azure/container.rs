@@ -1,7 +1,7 @@
 //! Lists a container of Azure Blob Storage, and reads the properties of its blobs.
 //!
-//! A *container* is Azure's name for a bucket, and a *blob* is an object. The code that lists a bucket is shared with
-//! the other stores. This file supplies the requests that are specific to Azure.
+//! The code that lists a bucket is shared with the other stores. This file supplies the requests that are specific to
+//! Azure.
 
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Parses one page of an Azure container's listing, and validates its objects.
 //!
-//! Azure calls a bucket a *container*, and an object a *blob*. It returns a listing as XML pages (learn.microsoft.com,
-//! "List Blobs"). Each page ends with a marker, with which the next page is requested. Only an empty marker ends the
-//! listing: a short or empty page does not.
+//! Azure returns a listing as XML pages (learn.microsoft.com, "List Blobs"). Each page ends with a marker, with which
+//! the next page is requested. Only an empty marker ends the listing: a short or empty page does not.
 //!
 //! This module does no I/O.
 

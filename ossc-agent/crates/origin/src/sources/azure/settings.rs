@@ -3,10 +3,10 @@
 //! ossc reads the same environment variables as other programs for Azure. With `--credentials auto`, it uses the first
 //! available of these credentials:
 //!
-//! - A SAS (shared access signature), which is a signed query string that grants access.
+//! - A SAS.
 //! - An account key. Like a SAS, the key may be part of a connection string.
-//! - An identity, such as a *service principal* (the account of an application) or the identity of this machine.
-//!   Identities are tried in the same order as by `DefaultAzureCredential` in Azure's SDKs.
+//! - An identity, such as a [service principal](super::identity) or the identity of this machine. Identities are tried
+//!   in the same order as by `DefaultAzureCredential` in Azure's SDKs.
 //!
 //! The variables may have been set for another account than the one in the URL. Their keys are then ignored.
 

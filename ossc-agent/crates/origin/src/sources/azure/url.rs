@@ -1,7 +1,7 @@
 //! Parses the URLs of Azure Blob Storage, as inference engines and platforms write them.
 //!
-//! Azure keeps objects in *containers*, and each container belongs to a storage *account*. The rest of this crate knows
-//! only buckets, so the two names become one bucket name: `CONTAINER@ACCOUNT`.
+//! Each container belongs to a storage account. The rest of this crate knows only buckets, so the two names become one
+//! bucket name: `CONTAINER@ACCOUNT`.
 
 use crate::location::{Location, Parsed, WebAddress};
 use crate::sources::bucket::{after_scheme, checked};

@@ -23,8 +23,7 @@ use ossc_http::uri;
 /// Provides the authorization for one repository.
 #[derive(Debug)]
 pub(super) struct Login {
-    /// Where to look for the user's *keys*, which are the user name and password that `docker login` stores. The source
-    /// is a file or an environment variable with Docker's configuration.
+    /// Where to look for the user's keys. The source is a file or an environment variable with Docker's configuration.
     pub(super) keys: CredentialSource,
     pub(super) server: Authority,
     /// Name of the repository.

@@ -1,8 +1,7 @@
 //! Combines a model's layers into one file tree, as a container runtime does.
 //!
-//! A model in a container registry consists of *layers*. Each layer adds, replaces or removes files of the layers below
-//! it. A *whiteout* is an entry that removes a file. The caller applies the layers in order, and then asks for the
-//! resulting files. This module does no I/O.
+//! Each layer adds, replaces or removes files of the layers below it. A *whiteout* is an entry that removes a file. The
+//! caller applies the layers in order, and then asks for the resulting files. This module does no I/O.
 //!
 //! ossc describes each file to download as an `Object`, and cannot represent links. So a hard or symbolic link becomes
 //! a copy of its target's `Object` under the link's name.

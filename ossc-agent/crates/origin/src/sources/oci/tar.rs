@@ -1,7 +1,7 @@
 //! Finds the files in a remote tar archive without downloading the whole archive.
 //!
-//! A container registry may store a model in an uncompressed tar archive, called a *layer*. Once the position of each
-//! file is known, the files can be downloaded in parallel with range requests.
+//! A layer in a container registry may be an uncompressed tar archive. Once the position of each file is known, the
+//! files can be downloaded in parallel with range requests.
 //!
 //! To find the positions, this module looks at small ranges of the layer, called *windows*. Each window begins at the
 //! end of the previous file, and so contains the next tar header. The header states the file's size, and thus where the

@@ -1,7 +1,7 @@
 //! Resolves the endpoint of a bucket in Alibaba Cloud's Object Storage Service (OSS).
 //!
-//! The *endpoint* is the server's address, such as `oss-cn-hangzhou.aliyuncs.com`. Without a scheme, it uses https. A
-//! request names the bucket in one of three ways, the *addressing styles*:
+//! An endpoint without a scheme, such as `oss-cn-hangzhou.aliyuncs.com`, uses https. A request names the bucket in one
+//! of three [addressing styles](crate::AddressingStyle):
 //!
 //! - Virtual host, the default: `BUCKET.ENDPOINT/KEY`.
 //! - Path style: `ENDPOINT/BUCKET/KEY`. It is used for an IP address, as in the OSS SDKs, because `bucket.127.0.0.1` is

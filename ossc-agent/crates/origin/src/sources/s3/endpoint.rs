@@ -1,6 +1,6 @@
 //! Turns the user's S3 endpoint setting into the address for a bucket's requests.
 //!
-//! A URL can name the bucket in three *addressing styles*:
+//! A URL can name the bucket in three [addressing styles](crate::AddressingStyle):
 //!
 //! ```text
 //! VirtualHost   https://BUCKET.s3.amazonaws.com/KEY   the default for AWS and a few other providers

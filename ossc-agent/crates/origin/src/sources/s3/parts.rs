@@ -1,8 +1,7 @@
 //! Finds the sizes of the parts of a multipart upload, for its composite checksum.
 //!
-//! A large object is usually uploaded in parts. Its *composite checksum* is the checksum of the parts' checksums, so
-//! verifying it requires the size of each part. A HEAD with `partNumber` returns the size of one part
-//! (docs.aws.amazon.com, page `HeadObject`).
+//! A large object is usually uploaded in parts. Verifying its [composite checksum](ossc_base::Digest) requires the size
+//! of each part. A HEAD with `partNumber` returns the size of one part (docs.aws.amazon.com, page `HeadObject`).
 //!
 //! Nearly all programs upload parts of equal size. So the client normally asks only for the first and the last part. It
 //! asks for the others in two cases: if those two sizes do not explain the object's size, or if the downloaded file

@@ -1,8 +1,8 @@
 //! Chooses endpoint, region and credentials for S3, from the settings of AWS's own clients.
 //!
 //! A user who has set up the `aws` command should not have to configure ossc again. So this module reads the same
-//! environment variables, and the same *shared files*: `~/.aws/config` and `~/.aws/credentials`. A *profile* is a named
-//! section of these files. `gs://` URLs are handled here too, because Google Cloud Storage offers S3's API.
+//! environment variables, and the same *shared files*: `~/.aws/config` and `~/.aws/credentials`. `gs://` URLs are
+//! handled here too, because Google Cloud Storage offers S3's API.
 //!
 //! `--credentials auto` takes the first credentials that exist, in the same order as AWS's clients (AWS SDK reference,
 //! page `Standardized credential providers`):
@@ -10,7 +10,7 @@
 //! 2. A web identity, which is a token file that can be exchanged for keys.
 //! 3. The profile in the shared files.
 //! 4. The role of the container.
-//! 5. The role of the virtual machine (the *instance*). Its keys work only at AWS, so other endpoints skip this step.
+//! 5. The role of the instance. Its keys work only at AWS, so other endpoints skip this step.
 
 use std::io::ErrorKind;
 use std::path::Path;
