@@ -1,6 +1,6 @@
-//! The settings of one *load.
+//! The settings of one load.
 //!
-//! Three kinds of callers start loads: the *agent, `ossc-agent run`, and `ossc-agent download`. On Kubernetes, the
+//! Three kinds of callers start loads: the agent, `ossc-agent run`, and `ossc-agent download`. On Kubernetes, the
 //! driver starts agents for the volumes of pods. Each load is described by a `LoadSpec`, which the crate `load` carries
 //! out.
 //!
