@@ -1,8 +1,8 @@
 //! Limits how many connections may collect received bytes in a buffer.
 //!
-//! A connection receives a file's bytes and writes them to the file in steps, called *chunks*. Large chunks cost less
-//! CPU time, but the connection must hold a buffer until the chunk is full. With hundreds of connections, these buffers
-//! would take too much memory.
+//! A connection receives a file's bytes and writes them to the file in [chunks](crate::transfer). Large chunks cost
+//! less CPU time, but the connection must hold a buffer until the chunk is full. With hundreds of connections, these
+//! buffers would take too much memory.
 //!
 //! So a connection needs a permit to hold a buffer. Without a permit, it writes its bytes as soon as they arrive. This
 //! module only counts the permits. The crate `origin` owns the buffers themselves.

@@ -1,11 +1,9 @@
 //! Tracks the requests for the checksum of each whole object.
 //!
-//! A downloaded file is verified against the checksum of its *object*, the file in the store. That store is called the
-//! *origin*. S3 sends the checksum in response to a HEAD or to a GET of the whole object, but never with a range. A
-//! file that is fetched in ranges therefore needs a HEAD request. The module `worker` sends this request along with the
-//! file's first range, so that the end of the load does not wait for the response.
-//!
-//! A file is *full* when all its blocks have arrived, but it has not been verified yet.
+//! A downloaded file is verified against the checksum of its [object](ossc_base::Object). S3 sends the checksum in
+//! response to a HEAD or to a GET of the whole object, but never with a range. A file that is fetched in ranges
+//! therefore needs a HEAD request. The module `worker` sends this request along with the file's first range, so that
+//! the end of the load does not wait for the response.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -1,8 +1,7 @@
 //! Settings of the fetcher, and their defaults.
 //!
-//! The fetcher downloads a model in *blocks* of a fixed size. The blocks come from the object store, or from *peers*:
-//! other nodes that load the same model. Meanwhile, a process that reads missing bytes has to wait, and is called a
-//! *reader*.
+//! The fetcher downloads a model in [blocks](ossc_base::Layout), from the store or from [peers](ossc_peer), while
+//! readers may wait for them.
 
 use std::num::{NonZeroU32, NonZeroU64};
 use std::time::Duration;

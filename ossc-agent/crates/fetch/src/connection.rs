@@ -1,8 +1,8 @@
 //! Defines what the download needs from a connection and from the body of a response.
 //!
 //! The module `worker` downloads blocks through these two traits, so tests can run it against a scripted source.
-//! [`Connection`] is implemented for connections to an *origin*, the store that the model comes from. [`Body`] is
-//! implemented for the responses of origins and of peers (other nodes).
+//! [`Connection`] is implemented for connections to an origin. [`Body`] is implemented for the responses of origins and
+//! of peers.
 //!
 //! The implementations at the end of this file only forward. There, `Self::name` is the type's own method of that name,
 //! and not a recursive call.
@@ -34,8 +34,7 @@ pub(super) trait Connection {
         None
     }
 
-    /// Lets the next GET fetch a *term*, the compressed unit in which Xet storage serves the bytes of a file. See
-    /// [`ossc_origin::Connection::accept_term`].
+    /// Lets the next GET fetch a term of Xet. See [`ossc_origin::Connection::accept_term`].
     fn accept_term(&mut self) {}
 
     /// Opens the connection in advance, for a later request for this object. Returns whether the connection is open.

@@ -1,12 +1,12 @@
 //! Decides how many connections a download uses, and what each may fetch.
 //!
-//! The best number of connections depends on the network. So all threads report their requests to the *controller* of
-//! the crate `flow`, which derives the *limit* from these measurements. Connections are numbered from 0, and a
-//! connection is *active* if its number is below the limit. Active connections download the model block by block.
+//! The best number of connections depends on the network. So all threads report their requests to the controller of the
+//! crate `flow`, which derives the limit from these measurements. Connections are numbered from 0, and a connection is
+//! *active* if its number is below the limit. Active connections download the model block by block.
 //!
-//! Meanwhile a program, the *reader*, may be blocked on bytes that have not arrived. Its block is split into *parts*,
-//! and each part gets its own request, so that the block arrives sooner. *Spare* connections fetch nothing but such
-//! parts, so a reader need not wait for a long request to end.
+//! Meanwhile a reader may be blocked on bytes that have not arrived. Its block is split into [parts](crate::parts), so
+//! that the block arrives sooner. *Spare* connections fetch nothing but such parts, so a reader need not wait for a
+//! long request to end.
 //!
 //! The module `worker_threads` starts the task of a connection when the connection first becomes active or spare.
 

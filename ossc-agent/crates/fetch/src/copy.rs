@@ -5,7 +5,7 @@
 //! the connections do.
 //!
 //! At the end, the two sources race, so that the slower source cannot delay the load. When the queue is empty, the copy
-//! threads also read the blocks that connections are still fetching (*hedging*). Conversely, idle connections fetch the
+//! threads also read the blocks that connections are still fetching, as hedges. Conversely, idle connections fetch the
 //! blocks that the copy threads are still reading.
 //!
 //! The copy records a checksum for each block. A block that no longer matches is fetched from the object store.

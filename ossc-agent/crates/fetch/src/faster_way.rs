@@ -1,8 +1,8 @@
 //! Compares Xet with plain requests during a load, and chooses the faster way.
 //!
-//! A file on Hugging Face can be fetched in two *ways*. A *plain* request gets a range of the file's bytes. A request
-//! to *Xet*, the storage behind Hugging Face, gets a compressed run of bytes, which is called a *term*. Both ways share
-//! the network link, so they cannot be measured at the same time. They take *turns* instead.
+//! A file on Hugging Face can be fetched in two *ways*. A plain request gets a range of the file's bytes. A request to
+//! Xet gets a compressed [term](crate::terms). Both ways share the network link, so they cannot be measured at the same
+//! time. They take *turns* instead.
 //!
 //! During a turn, the rule adds up how much longer the bytes take than at the rate of the other way's last turn. When
 //! this *loss* exceeds an allowance, the other way takes over. A much slower way is thus left at once, a slightly

@@ -1,10 +1,10 @@
 //! Decides which downloaded bytes are hashed together, and when.
 //!
-//! A file is verified against the digest that its store reports. A file that was uploaded in several *parts* may have a
-//! *composite* digest, which needs one hash for each part. A *task* calculates the hash of one file or one part. It is
-//! in this queue while its next bytes are downloaded and no thread is working on it.
+//! A file is verified against the digest that its store reports. A composite digest needs one hash for each part of the
+//! upload. A [task](ossc_modeldir::HashTask) is in this queue while its next bytes are downloaded and no thread is
+//! working on it.
 //!
-//! Vector instructions can calculate 16 MD5s at once, one in each *lane*. The tasks that a thread runs together are a
+//! Vector instructions can calculate 16 MD5s at once, one in each lane. The tasks that a thread runs together are a
 //! *batch*. A full batch takes only about twice as long as one task. But the parts of a file arrive one after the
 //! other, so the early tasks have to wait until a batch is full. Other algorithms gain nothing from batches.
 //!

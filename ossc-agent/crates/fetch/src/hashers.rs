@@ -1,11 +1,11 @@
 //! Runs the threads that calculate the digests of files during a download.
 //!
 //! Each file is verified against the digest that its store reports, such as a SHA-256. The threads hash a file's blocks
-//! as they become *ready* (fully written), while the bytes are still in the page cache. The threads have a lower
-//! priority than the connections and the programs that read the model.
+//! as they become ready, while the bytes are still in the page cache. The threads have a lower priority than the
+//! connections and the programs that read the model.
 //!
-//! A *task* calculates the hash of one file, or of one part of a multipart upload. So several threads can work on a
-//! file that has one hash for each part. One thread can also run several MD5 tasks at once, as a *batch*
+//! Each file, or each part of a multipart upload, has its own [task](ossc_modeldir::HashTask). So several threads can
+//! work on a file that has one hash for each part. One thread can also run several MD5 tasks at once, as a batch
 //! (`hash_queue`). The crate `modeldir` implements the algorithms.
 //!
 //! A CRC-64 needs none of these threads, because it is calculated while the bytes are received.

@@ -1,20 +1,18 @@
 //! Downloads the blocks of a model's files, the most urgent blocks first.
 //!
-//! A program can read a model's files while they are still being downloaded. When such a *reader* needs missing bytes,
-//! the *gate* (a fanotify listener in another crate) blocks it, and *demands* the bytes from the `Fetcher`. The
-//! *agent*, the process that runs the load, *plans* the ranges that readers will probably need next. All other blocks
-//! are fetched in the background.
+//! A program can read a model's files while they are still being downloaded. When such a reader needs missing bytes,
+//! the gate blocks it, and *demands* the bytes from the `Fetcher`. The agent *plans* the ranges that readers will
+//! probably need next. All other blocks are fetched in the background.
 //!
 //! Worker threads take runs of adjacent blocks from one queue. They fetch the blocks from the object store or from
-//! *peers*, other nodes that load the same model, and write the bytes directly into the files. Each block is fetched
-//! once, however many readers wait for it. If a whole block would take long, the *part* that a reader needs is fetched
-//! first.
+//! [peers](ossc_peer), and write the bytes directly into the files. Each block is fetched once, however many readers
+//! wait for it. If a whole block would take long, the part that a reader needs is fetched first.
 //!
 //! Failed requests are retried while readers wait, up to the reader timeout. A permanent failure is logged once with
 //! its cause. Only the readers that wait for the failed block receive an errno.
 //!
-//! A block is *ready* once it is written. `ModelFiles` in the crate `modeldir` keeps that record. A file is *full* when
-//! all its blocks are ready. It is *complete* once it has also been *finalized*, which includes verifying its checksum.
+//! `ModelFiles` in the crate `modeldir` records which blocks are ready. Once all of a file's blocks are ready, this
+//! crate finalizes the full file and verifies its checksum. The file is then complete.
 
 mod buffers;
 mod checksums;
@@ -236,9 +234,8 @@ impl Fetcher {
     /// Returns the number of written bytes in the blocks that are not ready yet.
     fn bytes_in_flight(&self) -> u64 {
         self.shared.arrived.with(|blocks| {
-            // For each block, `arrived` has a bit mask of the written *slices*, which are pieces of a fixed size. A
-            // request may keep writing slices after a second request has completed the block. Remove such blocks,
-            // because they already count as ready.
+            // For each block, `arrived` has a bit mask of the written slices. A request may keep writing slices after a
+            // second request has completed the block. Remove such blocks, because they already count as ready.
             blocks.retain(|(file, block), _| !self.is_ready(*file, *block));
             blocks.values().map(|slices| u64::from(slices.count_ones()) * Layout::SLICE_BYTES).sum()
         })
@@ -280,7 +277,7 @@ impl Fetcher {
 
     /// Stops fetching a file until [`Self::resume_file`] is called. Its readers wait meanwhile.
     ///
-    /// The agent calls this function before it *evicts* a complete file, which frees the file's memory.
+    /// The agent calls this function before it evicts a complete file, which frees the file's memory.
     pub fn suspend_file(&self, file: FileId) {
         self.shared.queue.suspend_file(file);
     }

@@ -1,6 +1,4 @@
 //! Sums up the progress of a model's download for the progress bar and the log.
-//!
-//! Files are downloaded in blocks. A block is *ready* once programs can read it.
 
 use crate::Fetcher;
 use crate::progress::FileCounts;

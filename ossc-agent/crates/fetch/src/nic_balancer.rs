@@ -4,11 +4,11 @@
 //! takes its next blocks as soon as it has finished the previous blocks. At the end of a download, requests on a slow
 //! NIC move to a fast NIC.
 //!
-//! Each NIC has a *circuit breaker*, which takes the NIC out of use in two cases:
+//! Each NIC has a [circuit breaker](ossc_flow::CircuitBreaker), which takes the NIC out of use in two cases:
 //! - Several requests in a row fail, and the NIC receives nothing in between.
 //! - Several requests in a row are far slower than the requests on other NICs.
 //!
-//! The breaker then *opens*, provided that another NIC works. The faulty NIC is now *down*, and its connections move to
+//! The breaker then opens, provided that another NIC works. The faulty NIC is now *down*, and its connections move to
 //! the NICs that are *up*. After a pause, one connection tries the NIC again. If that *trial* succeeds, the breaker
 //! closes, and the NIC is up again.
 //!

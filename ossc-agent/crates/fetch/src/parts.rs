@@ -1,8 +1,7 @@
 //! Splits blocks into parts, so that a reader's own bytes arrive first.
 //!
-//! A *load* (one download of a model) normally fetches whole blocks. But a *reader*, a process that waits for bytes of
-//! a model file, may need only a few bytes of a block. So each block is divided into *slices* of a fixed size. One
-//! request can fetch a run of adjacent slices, which is called a *part*.
+//! A load normally fetches whole blocks. But a reader may need only a few bytes of a block. So a request can also fetch
+//! just a run of adjacent slices, which is called a *part*.
 //!
 //! When a reader needs a missing block, the reader's slices go first, over several connections if there are many
 //! slices. The rest of the block follows. If a longer request is already fetching the block, the reader's slices are
@@ -11,7 +10,7 @@
 //! Three kinds of blocks are also split without a reader:
 //!
 //! - The last blocks of a load, if they take long. All connections then work until the end.
-//! - The rest of a block whose request was *preempted*: aborted to reduce the number of connections on a full link.
+//! - The rest of a block whose request was preempted to reduce the number of connections on a full link.
 //! - The first blocks of a load that resumes an interrupted load (see `FetchContext::is_resuming`).
 //!
 //! This module does no I/O. `queue` calls it under the queue's lock.
@@ -145,8 +144,8 @@ pub(super) struct Parts {
     /// Number of blocks for which fetching in parts has failed. After the first such failure, the last blocks of the
     /// load and the first blocks of a resumed load are no longer split.
     failures: u32,
-    /// Blocks that peers (other nodes) are sending. These blocks get no parts, because a peer's bytes are written
-    /// before they are verified and could overwrite the bytes of a part.
+    /// Blocks that peers are sending. These blocks get no parts, because a peer's bytes are written before they are
+    /// verified and could overwrite the bytes of a part.
     from_peers: Vec<(FileId, BlockIndex)>,
 }
 

@@ -1,11 +1,10 @@
 //! Hands out the download's work to connections, and notifies those who wait for bytes.
 //!
-//! A *reader* is a process that is blocked until some bytes of a model file arrive. The queue keeps a *waiter* for it:
-//! a callback with the range of bytes. Meanwhile, each connection asks the queue for its next task. Usually the task is
-//! an *extent*, a run of adjacent blocks. It can also be a *part*, a piece of one block. Once all blocks of a file have
-//! arrived, the file is *full*, and some connection verifies it.
+//! The queue keeps a [waiter](crate::waiters) for each held reader. Meanwhile, each connection asks the queue for its
+//! next task. Usually the task is an [extent](ossc_base::Extent), but it can also be a [part](crate::parts). Once a
+//! file is full, some connection verifies it.
 //!
-//! Only the *active* connections may fetch, because their number adapts to the network. A few *spare* connections are
+//! Only the active connections may fetch, because their number adapts to the network. A few spare connections are
 //! reserved for the parts that readers wait for.
 //!
 //! One lock protects the scheduler and the waiters. The queue marks a block as ready and finds the block's waiters in
@@ -36,8 +35,8 @@ mod failures;
 #[path = "queue/parts.rs"]
 mod parts;
 
-/// How often to check whether peers (other nodes) offer a missing block. Only one idle connection polls, on behalf of
-/// all idle connections. An announcement from a peer wakes that connection before the interval is over.
+/// How often to check whether peers offer a missing block. Only one idle connection polls, on behalf of all idle
+/// connections. An announcement from a peer wakes that connection before the interval is over.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Next task of a connection.

@@ -6,9 +6,8 @@
 //!
 //! Before a connection receives a chunk of bytes, it reserves the next free time slot and waits for it.
 //!
-//! A *reader* is a process that is blocked on bytes of the model that have not arrived. A chunk that a reader waits for
-//! may skip the queue. The chunk's original slot then stays empty, so the mean rate stays the same. The other chunks
-//! keep their slots, so for a moment bytes may arrive at up to twice the rate.
+//! A chunk that a reader waits for may skip the queue. The chunk's original slot then stays empty, so the mean rate
+//! stays the same. The other chunks keep their slots, so for a moment bytes may arrive at up to twice the rate.
 //!
 //! The limit applies when bytes are taken from a socket. The kernel's receive buffers therefore fill once at full
 //! speed before the limit takes effect.

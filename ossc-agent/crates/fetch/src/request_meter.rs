@@ -1,10 +1,10 @@
 //! Measures the latency and the speed of one request while it downloads.
 //!
-//! The *controller*, in the crate `flow`, chooses the number of connections from these measurements.
+//! The [controller](ossc_flow::ConnectionController) chooses the number of connections from these measurements.
 //!
-//! On a *far* network path, which has a long round trip, the meter also takes regular *TCP samples*: it reads the
-//! kernel's statistics for the connection. The samples reveal whether the connection is *trickling*, which means that
-//! it is far slower than the others. The caller can then replace the connection.
+//! On a far network path, the meter also takes regular *TCP samples*: it reads the kernel's statistics for the
+//! connection. The samples reveal whether the connection is *trickling*, which means that it is far slower than the
+//! others. The caller can then replace the connection.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;

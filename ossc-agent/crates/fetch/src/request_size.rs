@@ -1,7 +1,6 @@
 //! Chooses the size of requests by the measured speed of their connection.
 //!
-//! A file is downloaded in *blocks* of equal size. A request normally fetches one or more whole blocks, but a block can
-//! also be split into *parts*, each with its own request.
+//! A request normally fetches one or more whole blocks, but a block can also be split into [parts](crate::parts).
 //!
 //! The `ConnectionController` measures the network path to the store, and sets how long the body of a request should
 //! take. This module multiplies that time by the connection's speed: 100 ms at 80 MiB/s give a request of 8 MiB. The
@@ -52,7 +51,7 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
         return None;
     }
 
-    // Divide the block into parts of equal size. Round up to whole *slices*, the smallest pieces of a block that a
+    // Divide the block into parts of equal size. Round up to whole slices, the smallest pieces of a block that a
     // program can read before the rest has arrived.
     Some(block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
 }

@@ -1,32 +1,30 @@
 //! Decides which blocks of a model are fetched next.
 //!
-//! Whenever a connection is free, it asks the scheduler for an *extent*, a run of adjacent blocks that one request
-//! fetches. Some blocks are urgent, because a process (a *reader*) is blocked until they arrive. Blocks can also come
-//! from *peers*, which are other nodes that load the same model.
+//! Whenever a connection is free, it asks the scheduler for an [extent](ossc_base::Extent). Some blocks are urgent,
+//! because a reader is held until they arrive. Blocks can also come from [peers](ossc_peer).
 //!
 //! The scheduler tracks which blocks are missing or in flight, whereas `ModelFiles` knows which blocks are ready. The
 //! scheduler does no I/O and reads no clock. The module `queue` calls it under a lock, and passes the time. There are
 //! three priorities:
 //!
-//! - Demand: bytes that blocked readers wait for. *Single ranges*, such as a header or a tensor, go first, in order
-//!   of arrival. *Whole files* follow in a second queue.
+//! - Demand: bytes that blocked readers wait for. Single ranges, such as a header or a tensor, go first, in order of
+//!   arrival. Whole files follow in a second queue.
 //! - Planned: first the ranges that readers will probably need next, as predicted by the crate `order`. Other planned
 //!   ranges follow in the order in which they were given.
 //! - Background: all other blocks. Each thread works on one file at a time.
 //!
-//! A reader asks for a whole file by mapping it, or by reading it sequentially from its start. Such a sequential
-//! reader is called a *stream*. The file that was asked for first receives all connections until all its blocks are
-//! handed out. Files that were asked for at the same moment go in the order of their numbers. Single ranges overtake
-//! whole files, but cannot starve them: every block is fetched only once, so the single ranges run out.
+//! A reader asks for a whole file by mapping it, or by reading it sequentially from its start, as a stream. The file
+//! that was asked for first receives all connections until all its blocks are handed out. Files that were asked for at
+//! the same moment go in the order of their numbers. Single ranges overtake whole files, but cannot starve them: every
+//! block is fetched only once, so the single ranges run out.
 //!
 //! A file is *saturated* when its blocks arrive faster than they can be written to it. While the most urgent file is
 //! saturated, connections fetch from the next files instead. This is called *spillover*.
 //!
-//! To *hand out* or *claim* a block is to assign it to a connection. A block is handed out once, however many readers
-//! request it. A failed block becomes missing again, and its file enters a backoff. Until the backoff ends, the file
-//! is fetched only for a reader's demand. After all tries of a request have failed, even demands for the file pause
-//! briefly, so that the connections can serve other files. The module `waiters` tracks the readers that wait for a
-//! block.
+//! A block is handed out (claimed) once, however many readers request it. A failed block becomes missing again, and its
+//! file enters a backoff. Until the backoff ends, the file is fetched only for a reader's demand. After all tries of a
+//! request have failed, even demands for the file pause briefly, so that the connections can serve other files. The
+//! module `waiters` tracks the readers that wait for a block.
 
 mod file_blocks;
 

@@ -1,9 +1,8 @@
 //! Limits how many Xet terms a download fetches at a time.
 //!
-//! Hugging Face offers a file in two *ways*. A *plain request* fetches uncompressed bytes over HTTP. Its storage system
-//! Xet serves *terms* instead. A term is a compressed range of the file, which one connection reads in order.
+//! Hugging Face offers a file through plain requests, and as compressed [terms](crate::terms) of Xet.
 //!
-//! Compression helps only if the network link is the bottleneck, so terms are used only on a *full* link. This module
+//! Compression helps only if the network link is the bottleneck, so terms are used only on a full link. This module
 //! measures the download, and allows just enough terms to keep the link full.
 //!
 //! The module `transfer` reports the received bytes, and the module `terms` decides which requests fetch terms. The

@@ -1,8 +1,8 @@
 //! Decides when to download compressed pieces of a file from Hugging Face's storage, Xet.
 //!
-//! A connection takes an *extent*, a run of adjacent blocks, from the queue. It can fetch the extent with a *plain
-//! request* for the uncompressed bytes. If the file is in Xet, the connection can instead fetch a *term*, a compressed
-//! piece of the file of up to 64 MiB.
+//! A connection takes an [extent](ossc_base::Extent) from the queue. It can fetch the extent with a *plain request* for
+//! the uncompressed bytes. If the file is in Xet, the connection can instead fetch a term, a compressed piece of the
+//! file of up to 64 MiB.
 //!
 //! A term transfers fewer bytes, but one connection must read the whole term in order. So a term saves time only if the
 //! network link is the bottleneck. Terms also cost time at the end of the load. A file is hashed in order, so terms
@@ -11,9 +11,9 @@
 //! For these reasons, few terms run at a time (see `term_limiter`). They run in different files if the order of the
 //! load allows it, and a connection continues with the next term of its file.
 //!
-//! A term's blocks go back to the queue, for plain requests, as soon as the term delays the load or a *reader* (a
-//! program that is blocked until its bytes arrive). All terms end if Xet turns out slower than plain requests (see
-//! `faster_way`). Terms are also not chosen while other nodes (*peers*) share the download block by block.
+//! A term's blocks go back to the queue, for plain requests, as soon as the term delays the load or a reader. All terms
+//! end if Xet turns out slower than plain requests (see `faster_way`). Terms are also not chosen while
+//! [peers](ossc_peer) share the download block by block.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Keeps the callbacks that wait for blocks, and finds those that are due.
 //!
-//! When a process reads missing bytes of a model file, this *reader* is blocked. A *waiter* is then registered for it:
-//! the range of bytes, and a callback that releases the reader. ossc also registers waiters for itself, for example to
-//! parse a file's header. Only the waiters of readers have `Priority::Demand`.
+//! A *waiter* is registered for each held reader: the range of bytes, and a callback that releases the reader. ossc
+//! also registers waiters for itself, for example to parse a file's header. Only the waiters of readers have
+//! `Priority::Demand`.
 //!
 //! One fetch serves all waiters of a block. A waiter is removed when its last missing block arrives, or when one of its
 //! blocks fails. The waiter of a reader can also time out.

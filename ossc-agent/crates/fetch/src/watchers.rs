@@ -2,8 +2,7 @@
 //!
 //! A connection sees only its own request. These tasks notice what no single request reveals:
 //!
-//! - `readers` fails the reads that have waited too long. A *reader* is a process that is blocked until its bytes of a
-//!   model file arrive.
+//! - `readers` fails the reads that have waited too long.
 //! - `full_disk` resumes the download when the disk has space again.
 //! - `dirty_pages` notices that the disk cannot keep up with the download.
 //! - `hedging` speeds up the waiting readers once the network has been measured.
@@ -133,7 +132,7 @@ pub(super) async fn full_disk(shared: Arc<FetchContext>) {
 /// writing to more files would only take bandwidth from the most urgent file.
 pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
     loop {
-        // In the *endgame*, all blocks are already requested, so the kernel need not be asked.
+        // In the endgame, all blocks are already requested, so the kernel need not be asked.
         let is_throttled = !shared.queue.is_endgame() && ossc_sys::memory::throttles_writers();
         shared.write_slots.is_throttled.store(is_throttled, Ordering::Relaxed);
         sleep(CHECK_INTERVAL).await;
@@ -142,9 +141,9 @@ pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
 
 /// Requests the bytes of the waiting readers a second time, as soon as that becomes allowed.
 ///
-/// A reader may need only a small *part* of a large block that is in flight. A separate request for that part can
-/// arrive sooner, which is called *hedging*. Whether hedging is allowed depends on measurements of the network. Without
-/// this task, a reader that began to wait before those measurements would not benefit.
+/// A reader may need only a small part of a large block that is in flight. A hedge for that part can arrive sooner.
+/// Whether hedging is allowed depends on measurements of the network. Without this task, a reader that began to wait
+/// before those measurements would not benefit.
 pub(super) async fn hedging(shared: Arc<FetchContext>) {
     let mut was_hedging = false;
     loop {

@@ -3,9 +3,8 @@
 //! A model is downloaded in blocks over many connections. Each connection is a task (see `worker`), which starts when
 //! it is first needed. The tasks are spread over several threads, and each thread has its own single-threaded runtime.
 //!
-//! A process may already be blocked on bytes of the model that have not arrived. A few *reserved* connections fetch
-//! only the bytes that such a *reader* waits for. They run on an additional thread, so that these bytes never queue
-//! behind a long request.
+//! A few reserved [connections](crate::connections) fetch only the bytes that readers wait for. They run on an
+//! additional thread, so that these bytes never queue behind a long request.
 //!
 //! At the end, the pool is *drained*: every task ends after its current block. After a timeout, the remaining tasks are
 //! aborted, which loses only partial blocks.
@@ -184,8 +183,8 @@ async fn supervise<C: Connection + 'static>(
         tokio::select! {
             biased;
             () = shared.reached(ShutdownPhase::Halted) => return,
-            // The limit has changed. `with_spare` counts the active connections and the *spare* ones, which only help
-            // to fetch a block that a reader waits for.
+            // The limit has changed. `with_spare` counts the active connections and the spare ones, which only help to
+            // fetch a block that a reader waits for.
             (active, with_spare) = shared.connections.next_limit(known_limit), if !is_reserved_thread => {
                 known_limit = active;
                 if thread == 0 {

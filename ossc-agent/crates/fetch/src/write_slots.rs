@@ -5,8 +5,8 @@
 //! in `ext4_buffered_write_iter`, `xfs_file_buffered_write`, `btrfs_buffered_write`). So a task must take one of the
 //! file's few *slots* before the call. It waits for a slot asynchronously, while its thread serves other connections.
 //!
-//! If another task holds a slot, a task first tries to write through a memory mapping of the file. Such a write is
-//! called *overflow*. It needs no slot, because it does not take the inode's lock.
+//! If another task holds a slot, a task first tries to write through a memory mapping of the file. This overflow needs
+//! no slot, because it does not take the inode's lock.
 //!
 //! The module `transfer` does the writing. The module `scheduler` reads the number of writers, and directs requests to
 //! other files while a file has too many.

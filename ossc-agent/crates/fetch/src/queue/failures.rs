@@ -1,11 +1,10 @@
 //! Updates the download queue when blocks cannot be fetched, or must be fetched again.
 //!
-//! A program that reads a missing block is blocked. Such a *reader* puts a *demand* for the block into the queue, and
-//! leaves a callback there, the *waiter*. Demands come before *planned* work (blocks that were requested in advance)
-//! and background work (all other blocks).
+//! The reader of a missing block puts a demand for the block into the queue, and leaves a [waiter](crate::waiters)
+//! there. Demands come before planned work and background work.
 //!
 //! After a failure, each waiter must either get the error or have its blocks requested again. Otherwise its reader
-//! would wait forever. The same holds when a file loses blocks, because they fail a checksum or are *evicted* to free
+//! would wait forever. The same holds when a file loses blocks, because they fail a checksum or are evicted to free
 //! memory.
 
 use std::time::{Duration, Instant};
@@ -137,7 +136,7 @@ impl Queue {
         is_first_failure
     }
 
-    /// Queues a file for another attempt to finalize it. The file is *full*: all its blocks have arrived.
+    /// Queues a file for another attempt to finalize it. The file is full.
     pub(crate) fn retry_finalize(&self, file: FileId) {
         self.change(|state| state.full.push_back(file));
         self.full_signal.notify_one();

@@ -1,11 +1,9 @@
 //! Hands out the parts of blocks to connections.
 //!
-//! A process that reads a missing range of a model file is blocked until the bytes arrive. This *reader* should not
-//! have to wait for a whole block. So its bytes are fetched first, as a *part*: a piece of a block with its own
-//! request.
+//! A held reader should not have to wait for a whole block. So its bytes are fetched first, as a [part](crate::parts).
 //!
-//! Besides the ordinary, *active* connections, a few *spare* connections exist only for such parts. A reader's part
-//! goes to the first of these connections that exists:
+//! Besides the active [connections](crate::connections), a few spare connections exist only for such parts. A reader's
+//! part goes to the first of these connections that exists:
 //!
 //! - A spare connection that is already open. It is preferred because its thread has no other work.
 //! - An active connection that is idle.
@@ -93,9 +91,8 @@ impl Queue {
     /// Schedules the bytes of a read before the rest of their blocks. Call it before [`Self::request`] for the same
     /// range. Does nothing for a reader of the whole file.
     ///
-    /// While this node shares blocks with peers (other nodes), a block is never split. The reader's bytes can only be
-    /// hedged, which means that they are requested in addition to their block. The whole block still comes from the
-    /// peer that owns it, so that the cluster reads the block from the store once.
+    /// While this node shares blocks with peers, a block is never split. The reader's bytes can only be hedged. The
+    /// whole block still comes from the peer that owns it, so that the cluster reads the block from the store once.
     pub(crate) fn request_parts(&self, file: FileId, range: ByteRange, policy: PartPolicy) {
         let now = Instant::now();
         let peers = self.peers.as_ref().filter(|peers| peers.mode() == PeerMode::Sharing);

@@ -4,8 +4,8 @@
 //! connection. The block is then *in flight*. If the request fails or ends early, the connection *gives back* the
 //! block, which is missing again. Missing blocks and blocks in flight are *pending*.
 //!
-//! Programs (*readers*) may read the file meanwhile. A reader is blocked until its blocks arrive, and its request for
-//! them is a *demand*. This module tells two kinds of readers apart:
+//! Readers may use the file meanwhile, and demand the blocks that they wait for. This module tells two kinds of readers
+//! apart:
 //! - A reader of a *single range* needs only a part of the file, such as a header or a tensor.
 //! - Other readers need the whole file. They map it, or they read it sequentially from its start, as a *stream*.
 //!

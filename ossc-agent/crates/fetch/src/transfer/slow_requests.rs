@@ -1,21 +1,20 @@
 //! Ends a slow request early, so that other connections continue it.
 //!
-//! A connection takes a run of a file's blocks (an *extent*) from the shared queue, and fetches it with one request. If
-//! that request is slow, the whole download waits for it. There are two remedies.
+//! A connection takes an [extent](ossc_base::Extent) from the shared queue, and fetches it with one request. If that
+//! request is slow, the whole download waits for it. There are two remedies.
 //!
-//! A *straggler* is a request that is much slower than the others (see `stragglers`). It continues on a new connection,
-//! or through another network interface (NIC).
+//! A [straggler](crate::stragglers) continues on a new connection, or through another network interface (NIC).
 //!
 //! A long request to a distant store may instead be *preempted*: its remaining bytes go back to the queue. That happens
 //! in two cases:
 //!
-//! - The link is congested, so the *controller* of the connections has lowered their limit. The connections above the
-//!   new limit are *shed*.
+//! - The link is congested, so the controller of the connections has lowered their limit. The connections above the new
+//!   limit are shed.
 //! - The link has room at the end of the download, and other connections are idle (work stealing).
 //!
 //! A preemption loses the bytes in flight, so it is worthwhile only if the request would last many more round trips.
-//! The written bytes of the current block are kept, in units of a fixed size (*slices*). The rest of the block is
-//! fetched with several smaller requests (*parts*).
+//! The written bytes of the current block are kept, in whole slices. The rest of the block is fetched in
+//! [parts](crate::parts).
 //!
 //! A connection may also be shed while it is still trying to connect. It then gives up its request, even if the store
 //! is near.
@@ -191,8 +190,8 @@ impl Transfer<'_> {
     /// the request continues.
     fn part_bytes_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
         let number = self.connection?;
-        // Only requests to a distant store are preempted. A request for a *term*, a compressed piece of a file in
-        // Hugging Face's storage Xet, follows the rules of the module `terms` instead.
+        // Only requests to a distant store are preempted. A request for a term, a compressed piece of a file in Hugging
+        // Face's storage Xet, follows the rules of the module `terms` instead.
         if !request.meter.is_far() || self.term.is_some() {
             return None;
         }

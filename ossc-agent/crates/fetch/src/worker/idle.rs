@@ -1,8 +1,8 @@
 //! Lets the download workers of one thread share their idle connections to the store.
 //!
-//! In a cluster, most workers fetch blocks from *peers*, the other nodes that load the same model. Only a few workers
-//! at a time read from the *store*, the bucket or hub that has the model. If each worker kept its own connection to the
-//! store, a node with three concurrent reads would hold dozens of connections.
+//! In a cluster, most workers fetch blocks from [peers](ossc_peer). Only a few workers at a time read from the store.
+//! If each worker kept its own connection to the store, a node with three concurrent reads would hold dozens of
+//! connections.
 //!
 //! These connections would use up entries of the NAT gateway, which other nodes need too. Each connection would also be
 //! idle for so long that every block would begin with TCP's slow start.
@@ -50,8 +50,8 @@ impl<C: Connection + 'static> Worker<C> {
     /// A worker that is not active keeps its connection. Such a worker is reserved for programs that are blocked in a
     /// read, and must be able to serve them at once.
     ///
-    /// Sometimes the network or the store accepts only a few connections. Connections are then *scarce*, and this
-    /// worker releases its connection to all threads instead, even without peers.
+    /// Sometimes the network or the store accepts only a few connections. Connections are then scarce, and this worker
+    /// releases its connection to all threads instead, even without peers.
     pub(super) fn share_connection(&mut self) {
         let was_released = self.source.release_if_scarce(self.shared.peers.is_some());
         if was_released {
