@@ -1,8 +1,8 @@
 //! Append-only journal of the downloaded blocks of one file.
 //!
 //! Blocks that arrive after a file's [ready file](crate::ready_file) was written are appended to a journal. So a
-//! download that is killed loses only the blocks that were still arriving. The journal is `MODEL_DIR/.ossc/ready/<hash
-//! of the name>.journal`. Each entry has this format:
+//! download that is killed loses only the blocks that were still arriving. The journal is
+//! `MODEL_DIR/.ossc/ready/<hash of the name>.journal`. Each entry has this format:
 //!
 //! ```text
 //! u64 LE   index of the block
