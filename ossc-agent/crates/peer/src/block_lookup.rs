@@ -1,8 +1,7 @@
 //! Decides which node to ask for a block, at first and after a failure.
 //!
-//! Several nodes download the same model, and only one of them should read each block from the *origin* (the model's
-//! store). That node is the block's *owner*. The block also has *backups*, nodes that step in for the owner. Each node
-//! lists the blocks that it has in *announcements*, and so becomes known as their *holder*.
+//! Only a block's owner should read the block from the origin, and its backups step in for the owner. A node becomes
+//! known as a holder of the blocks that it announces.
 //!
 //! A node that needs a block asks a holder, or else the owner. The asked node may redirect it, at most twice. If nobody
 //! promises the block, the node asks the backups. Each peer is asked at most once in a *round*, and the node pauses
@@ -15,7 +14,7 @@
 //!
 //! - The node is a backup, and its turn has come.
 //! - The node has waited for peers for a long time. Such reads are limited by a budget (`circuit_breaker`).
-//! - The peers are slow, and the *fallback* (`origin_fallback`) uses the origin in addition to them.
+//! - The peers are slow, and the fallback (`origin_fallback`) uses the origin in addition to them.
 //!
 //! This module does no I/O, and is part of [`PeerScheduler`].
 
@@ -54,7 +53,7 @@ const MIN_PEER_TIME: Duration = Duration::from_secs(1);
 pub struct BlockLookup {
     /// The block that is looked up.
     at: BlockId,
-    /// Whether a reader (a process that reads the model) is blocked until this block arrives.
+    /// Whether a reader is blocked until this block arrives.
     urgent: bool,
     began: Instant,
     /// Nodes that were asked in this round.

@@ -1,7 +1,7 @@
 //! Creates the TLS certificates with which the machines of a cluster authenticate each other.
 //!
-//! The machines (*nodes*) send parts of a model to each other. With `ossc-agent peers`, the operator creates a
-//! certificate authority for the cluster, and then issues one certificate for each node.
+//! With `ossc-agent peers`, the operator creates a certificate authority for the cluster, and then issues one
+//! certificate for each node.
 //!
 //! There is no service to run. The authority is a directory with the files `ca.pem`, `ca-key.pem` and `cluster`, and
 //! stays with the operator. Only the owner can read the files with private keys. Existing files are never overwritten.

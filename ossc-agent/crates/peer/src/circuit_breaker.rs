@@ -1,9 +1,8 @@
 //! Limits the harm that a failing peer does to a download.
 //!
-//! Nodes that download the same model are *peers*. Each peer is responsible for reading some blocks from the *origin*,
-//! the store that the model comes from. The other peers get those blocks from it. If a peer fails, two limits apply:
-//! - A *circuit breaker* pauses the requests to that peer. As with an electrical breaker, *closed* is the working
-//!   state, and failures open the breaker for a while.
+//! Each peer is responsible for reading some blocks from the origin. The other peers get those blocks from it. If a
+//! peer fails, two limits apply:
+//! - A [circuit breaker](ossc_flow::CircuitBreaker) pauses the requests to that peer for a while.
 //! - A *budget* limits how many of that peer's blocks this node reads from the origin instead. Otherwise all nodes
 //!   would turn to the origin at once.
 //!

@@ -1,8 +1,6 @@
 //! Holds this node's view of the nodes that download the same model.
 //!
-//! These nodes, the *peers*, send each other blocks, so that each block is read only once from the *origin* (the
-//! model's store). [`super::scheduler::PeerScheduler`] decides where to get each block. It owns and updates four
-//! tables:
+//! [`super::scheduler::PeerScheduler`] decides where to get each block. It owns and updates four tables:
 //!
 //! - `PeerTable` lists the nodes.
 //! - `SharedFiles` records which node holds which block.

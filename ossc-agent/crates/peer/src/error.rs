@@ -1,7 +1,7 @@
 //! Errors in setting up the exchange of blocks between nodes.
 //!
-//! Nodes that load the same model (*peers*) fetch blocks from each other. They authenticate with certificates or with a
-//! shared key. A *manifest* is a signed list of block hashes, with which a node detects forged blocks.
+//! Peers authenticate with certificates or with a shared key. With a [manifest](crate::manifest), a node also detects
+//! forged blocks.
 
 use std::io;
 use std::net::SocketAddr;

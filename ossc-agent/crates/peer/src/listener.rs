@@ -1,7 +1,6 @@
 //! Opens the ports on which a node serves parts of a model to other nodes.
 //!
-//! The nodes that load a model together form a *job*, and are each other's *peers*. A node finds the job through its
-//! *seeds*, which are the peer addresses in its settings.
+//! A node finds its [job](crate::membership) through the [seeds](crate::config) in its settings.
 //!
 //! The address on which a node listens depends on the settings:
 //! - If the settings name an address, the node listens only there. In particular, it does not listen on the network

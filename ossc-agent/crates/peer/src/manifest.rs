@@ -1,7 +1,7 @@
 //! The signed list of a model's block hashes, which exposes forged blocks from peers.
 //!
-//! A node can receive blocks from *peers*, which are other nodes that load the same model. A peer sends a checksum with
-//! each block. But the peer computes that checksum itself, so the checksum detects only damage in transit.
+//! A peer sends a checksum with each block. But the peer computes that checksum itself, so the checksum detects only
+//! damage in transit.
 //!
 //! The publisher of a model can therefore list the BLAKE3 hash of each block in a *manifest*, and sign it with Ed25519
 //! (RFC 8032). A node with a manifest accepts a peer's block only if the hash matches. Bytes that come directly from

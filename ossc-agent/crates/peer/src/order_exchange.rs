@@ -1,8 +1,7 @@
 //! Lets nodes share the order in which programs read a model.
 //!
 //! ossc records that order during a load, so that the next load can fetch the bytes in the same order. A new node has
-//! no such *learned order*. So it asks its *peers*, the other nodes that load the model, until one of them supplies a
-//! usable order.
+//! no such learned order. So it asks its peers, until one of them supplies a usable order.
 //!
 //! This module only transfers the orders, as opaque bytes. The caller's `OrderExchange` parses and validates them.
 

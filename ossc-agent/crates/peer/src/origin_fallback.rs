@@ -1,7 +1,6 @@
 //! Decides whether a node should also read from the store, because its peers are slow.
 //!
-//! Machines (*nodes*) that load the same model send blocks of it to each other, as *peers*. Normally, a node does not
-//! ask the object store for a block that a peer could send. Names in the code call the store the *origin*.
+//! Normally, a node does not ask the object store for a block that a peer could send.
 //!
 //! A node that waits for peers cannot tell whether the bottleneck is the peers, or its own link or disk. The node
 //! therefore runs a *trial*, in which it reads a small part of the model from the store. The trial succeeds if the
@@ -46,7 +45,7 @@ const TRIAL_INTERVAL_AFTER_SILENCE: Duration = Duration::from_secs(15);
 const TRIAL_RATIO: u64 = 40;
 /// Smallest ratio of two throughputs that counts as a gain. A ratio below this value is noise.
 const MIN_GAIN: f64 = 1.1;
-/// Fraction of the time that the receiving threads may spend waiting for a CPU (their *run delay*). At or above this
+/// Fraction of the time that the receiving threads may spend waiting for a CPU (their run delay). At or above this
 /// fraction, the node's own CPUs count as the bottleneck.
 const MAX_RUN_DELAY: f64 = 0.5;
 /// Largest amount that is added to [`MIN_GAIN`] on a node whose CPUs are busy.

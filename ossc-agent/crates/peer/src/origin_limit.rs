@@ -1,7 +1,7 @@
 //! Limits how many reads from the origin all nodes of a cluster run at once.
 //!
-//! Several nodes load the same model, and each node reads some of its blocks from the *origin*, the store that has the
-//! model. The other nodes are a node's *peers*. This module does no I/O, and is part of [`PeerScheduler`].
+//! Each node reads some of the model's blocks from the origin. This module does no I/O, and is part of
+//! [`PeerScheduler`].
 //!
 //! Each node's connection controller decides how many blocks the node reads at a time. The controller sees only the
 //! throughput of its own node. If the nodes share a network path, each new connection raises that node's throughput

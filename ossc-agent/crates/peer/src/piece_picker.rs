@@ -1,17 +1,15 @@
 //! Chooses the next block for a free connection, and the source of that block.
 //!
-//! Several nodes load the same model from a store, the *origin*. Each block has an *owner*, which is the node that
-//! reads the block from the origin. The other nodes then request the block from their peers. If the peers are too slow,
-//! the *fallback* (`origin_fallback`) lets a node read blocks from the origin that it does not own. This module is part
-//! of [`PeerScheduler`], and does no I/O.
+//! The [owner](crate::placement) of a block reads it from the origin. The other nodes then request the block from their
+//! peers. If the peers are too slow, the fallback (`origin_fallback`) lets a node read blocks from the origin that it
+//! does not own. This module is part of [`PeerScheduler`], and does no I/O.
 //!
-//! A *reader* is a process that is blocked until its bytes arrive. Blocks that readers wait for are fetched first, in
-//! the order in which the readers asked for them. Next come the node's own blocks, and then the blocks of other nodes.
+//! Blocks that readers wait for are fetched first, in the order in which the readers asked for them. Next come the
+//! node's own blocks, and then the blocks of other nodes.
 //!
-//! A *position* is a byte offset in the whole load, as if all files were concatenated. Two distances limit how far
-//! ahead a node works. The *look-ahead* applies to the node's own blocks, and is measured from the position of the most
-//! advanced node. The *window* applies to the blocks of other nodes, and is measured from this node's first missing
-//! block.
+//! Two distances limit how far ahead a node works. The *look-ahead* applies to the node's own blocks, and is measured
+//! from the position of the most advanced node. The *window* applies to the blocks of other nodes, and is measured from
+//! this node's first missing block.
 //!
 //! The blocks of other nodes are taken in groups, and a group has one block for each node. Every node begins a group
 //! at a different block, so that the nodes do not all ask the same peer for the same block. With three nodes, the

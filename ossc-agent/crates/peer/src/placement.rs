@@ -1,8 +1,7 @@
 //! Decides which node downloads each block of a model for the whole cluster.
 //!
-//! When several nodes load the same model, only one of them should read each block from the *origin*, the store that
-//! the model comes from. That node is the block's *owner*, and the other nodes fetch the block from their peers. Two
-//! *backups* step in if the owner fails.
+//! When several nodes load the same model, only one of them should read each block from the origin. That node is the
+//! block's *owner*, and the other nodes fetch the block from their peers. Two *backups* step in if the owner fails.
 //!
 //! The nodes are ranked for each block by weighted rendezvous hashing. Every node computes the same ranks from the same
 //! list of nodes, so the nodes need not negotiate. When a node joins or leaves, only the blocks that it gains or loses

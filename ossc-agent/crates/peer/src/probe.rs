@@ -1,10 +1,10 @@
 //! Checks for `ossc-agent doctor` whether this node can exchange blocks with its peers.
 //!
-//! Nodes that load the same model fetch blocks from each other. A node finds its peers through the *seeds*, the
-//! addresses in its configuration. A firewall or a wrong key would otherwise show up only during a load.
+//! A node finds its peers through the seeds in its configuration. A firewall or a wrong key would otherwise show up
+//! only during a load.
 //!
-//! The check first *polls* each seed, which means that it asks for the list of the seed's blocks. It then downloads the
-//! beginning of one block, to detect a network that drops large packets.
+//! The check first polls each seed for the list of its blocks. It then downloads the beginning of one block, to detect
+//! a network that drops large packets.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,8 +1,6 @@
 //! Requests from one node to another: their results and their timing.
 //!
-//! Nodes that load the same model are *peers*, and ask each other for *blocks* (pieces of files). For each block, one
-//! node is responsible for reading it from the *origin*, the store that the model comes from. A peer that is asked for
-//! a block may send it, or redirect the request to another node.
+//! A peer that is asked for a block may send it, or redirect the request to another node.
 
 use std::time::Duration;
 

@@ -1,9 +1,5 @@
 //! Decides how to answer a peer that asks for a block.
 //!
-//! Nodes that load the same model (*peers*) pass its blocks to each other, to spare the *origin*, the store that has
-//! the model. Each block has an *owner*, the node that reads the block from the origin. If the owner fails, a *backup*
-//! node steps in. Any node that has a block is a *holder* of that block.
-//!
 //! A request has a role. The role `Owner` asks this node to read the block from the origin if necessary. The role
 //! `Holder` asks only for a block that this node gets anyway.
 //!
@@ -32,7 +28,7 @@ use ossc_base::FileId;
 /// requests that one peer sends at a time.
 ///
 /// A refused peer gets the block from other nodes that have received it meanwhile. Without refusals, this node would
-/// send every copy of a popular block itself, while the uplinks of the other nodes stay idle. An *urgent* request is
+/// send every copy of a popular block itself, while the uplinks of the other nodes stay idle. An urgent request is
 /// never refused here, because a process on the peer is blocked until the block arrives.
 ///
 /// The module `upload_slots` lets one peer queue at most `2 * per_peer` requests. This limit is higher, so that a peer
@@ -112,7 +108,7 @@ impl PeerScheduler {
         }
 
         // This node is not fetching the block. It starts no read if the peer did not ask for one. Neither does it while
-        // it is *draining*: handing its blocks to other owners, because it is about to stop or sends too slowly.
+        // it is draining, and so handing its blocks to other owners.
         if request.role == Role::Holder || self.nodes.is_draining(now) {
             return Decision::NotHere;
         }

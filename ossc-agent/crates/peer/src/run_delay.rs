@@ -1,8 +1,8 @@
 //! Measures how long the threads that receive blocks wait for a CPU.
 //!
-//! Nodes that load the same model (peers) send each other blocks, and watch for slow senders. But a node also receives
-//! slowly if it is short of CPU time itself, for example while its inference engine starts. This measurement keeps the
-//! node from blaming its peers in that case.
+//! Peers send each other blocks, and watch for slow senders. But a node also receives slowly if it is short of CPU time
+//! itself, for example while its inference engine starts. This measurement keeps the node from blaming its peers in
+//! that case.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

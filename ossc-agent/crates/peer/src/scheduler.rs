@@ -1,14 +1,10 @@
 //! Decides where each block of a model comes from when many nodes load it together.
 //!
-//! The model's files are in a store such as S3, called the *origin*, and are divided into blocks. Ideally only one node
-//! reads a block from the origin, and the other nodes (its *peers*) copy the block from each other. So each block has a
-//! short list of responsible nodes, its *ranks*. The first node in the list is the *owner*, which reads the block from
-//! the origin. The other nodes are backups, which step in if the owner fails. A node that already has a block is a
-//! *holder* of the block. Each node also has a *weight*, which stands for its network speed.
+//! Ideally only one node reads a block from the origin, and its peers copy the block from each other. So each block has
+//! its ranks, which name the owner and the backups. Each node also has a *weight*, which stands for its network speed.
 //!
-//! Meanwhile, a local process may be blocked on a few bytes of a block. Such a process is a *reader*. To shorten the
-//! reader's wait, the node may *hedge*: it requests just those bytes from the origin, in addition to fetching the whole
-//! block.
+//! Meanwhile, a reader may be held on a few bytes of a block. To shorten the reader's wait, the node may hedge: it
+//! requests just those bytes from the origin, in addition to fetching the whole block.
 //!
 //! Each node has its own scheduler, which holds the node's view of the cluster. Three other modules decide with this
 //! view: `piece_picker` chooses the next block, `block_lookup` chooses the node to ask for the block, and
@@ -78,7 +74,7 @@ pub struct PeerScheduler {
     /// The cluster's limit on concurrent origin reads, and this node's share of the limit.
     pub(super) origin_limit: OriginLimit,
     origin_meter: OriginMeter,
-    /// Finds the *stragglers*: nodes that read the origin much more slowly than this node.
+    /// Finds the stragglers.
     pub(super) stragglers: StragglerDetector,
     /// Finds the peers that send blocks too slowly. This node then avoids those peers.
     pub(super) slow_senders: SlowSenderDetector,
@@ -142,7 +138,7 @@ impl PeerScheduler {
         self.nodes.origin_share(|node| self.stragglers.is_straggler(node))
     }
 
-    /// Updates a peer's state from its *announcement*, and returns the peer's index.
+    /// Updates a peer's state from its announcement, and returns the peer's index.
     ///
     /// Nodes poll each other regularly, and an announcement is the answer to such a poll. Returns `None` if the
     /// announcement is from this node itself, or if the table of peers is full.
@@ -158,8 +154,8 @@ impl PeerScheduler {
         let relative_weight = self.nodes[node].weight / self.nodes[NodeIndex::ME].weight;
         self.stragglers.on_report(node, origin_load, relative_weight, now);
 
-        // A peer avoids this node if this node sends slowly. If most peers avoid it, this node *drains*: it stops
-        // owning blocks. That helps only if the peers can read those blocks from the origin fast enough. So check that
+        // A peer avoids this node if this node sends slowly. If most peers avoid it, this node drains: it stops owning
+        // blocks. That helps only if the peers can read those blocks from the origin fast enough. So check that
         // together they reach at least `1 / MIN_SPEEDUP` of this node's peak rate.
         if peer_avoids_me {
             let min_rate = self.slow_senders.peak_rate() / MIN_SPEEDUP;

@@ -1,7 +1,7 @@
 //! Detects peers that send blocks far more slowly than the store would.
 //!
-//! A node receives blocks from two kinds of *source*. One is the *store* that the model comes from, also called the
-//! *origin*. The others are its peers, the *senders*. A single slow sender can hold up the whole download.
+//! A node receives blocks from two kinds of source. One is the store, and the others are its peers, the *senders*. A
+//! single slow sender can hold up the whole download.
 //!
 //! One slow block does not prove that its sender is slow, because this node's own link or disk may be the bottleneck.
 //! The detector therefore makes two comparisons. It compares a sender with the other sources over the same period. It

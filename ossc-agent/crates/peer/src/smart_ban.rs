@@ -1,7 +1,6 @@
 //! Finds and bans the peers that sent wrong blocks with matching checksums ("smart ban").
 //!
-//! Machines (*nodes*) that load the same model send blocks of its files to each other, as *peers*. Each block is first
-//! read by some node from the *origin*, the store that the model comes from.
+//! Each block is first read by some node from the origin.
 //!
 //! A block arrives with a checksum, so the network cannot change the block unnoticed. But the sender computes that
 //! checksum itself. If the sender's own bytes are wrong, the checksum matches them. Only the origin's checksum of the

@@ -1,8 +1,7 @@
 //! Gives access to the local files that this node serves to other nodes.
 //!
-//! Nodes that load the same model are *peers*. They send each other *blocks*, which are fixed-size pieces of a file. A
-//! node that is still loading serves only its *ready* blocks, which are those that it has downloaded. A node that
-//! already has the whole model keeps the files open, but does not lock their directory.
+//! A node that is still loading serves only its ready blocks. A node that already has the whole model keeps the files
+//! open, but does not lock their directory.
 //!
 //! The program that uses the model may need all memory. So if a block is read from the disk only for a peer, the block
 //! is later removed from the page cache again.

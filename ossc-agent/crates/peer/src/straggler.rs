@@ -4,7 +4,7 @@
 //! assigned to one node, and the other nodes copy it from there. One slow node would therefore delay them all, so
 //! [`PeerScheduler`] reassigns a straggler's blocks to other nodes.
 //!
-//! Every node regularly reports its *load* on the store ([`OriginLoad`]), averaged over a short time window:
+//! Every node regularly reports its load on the store ([`OriginLoad`]), averaged over a short time window:
 //!
 //! - `rate` is its throughput in bytes per second.
 //! - `reads` is the average number of requests in flight. For example, 0.5 means one request for half of the time.

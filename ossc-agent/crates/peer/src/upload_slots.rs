@@ -1,11 +1,10 @@
 //! Limits how many blocks this node sends to peers at once, and how fast.
 //!
-//! Peers are the other nodes that download the same model. Each block that a peer requests becomes an *upload*, which
-//! waits for a free *slot* in the order of the requests. If too many uploads are queued, for this peer or in total, the
-//! peer is told to try again later.
+//! Each block that a peer requests becomes an *upload*, which waits for a free *slot* in the order of the requests. If
+//! too many uploads are queued, for this peer or in total, the peer is told to try again later.
 //!
-//! A block is *urgent* if a process on the peer is blocked until the block arrives. A few additional slots are reserved
-//! for urgent blocks, so that these blocks never queue behind blocks that are only prefetched.
+//! A few additional slots are reserved for the urgent blocks that a reader on the peer waits for, so that these blocks
+//! never queue behind blocks that are only prefetched.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;

@@ -1,7 +1,7 @@
 //! Tracks the blocks that this node is fetching at the moment (blocks *in flight*).
 //!
-//! The nodes of a cluster download a model in blocks. A node takes each block from another node (a *peer*), or from the
-//! store that the model comes from (the *origin*). A block is *urgent* if a process on this node is waiting to read it.
+//! A node takes each block from a peer, or from the origin. A block is *urgent* if a reader on this node is waiting to
+//! read it.
 //!
 //! [`crate::scheduler::PeerScheduler`] uses this table to count its requests, and to adapt its timeouts to the time
 //! that blocks take. This module does no I/O.

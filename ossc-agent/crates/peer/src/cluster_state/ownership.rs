@@ -1,8 +1,6 @@
 //! Tracks which nodes can own blocks, and how they rank for each block.
 //!
-//! Nodes that load the same model share the work of reading its *blocks* (pieces of files) from the *origin*, the store
-//! that the model comes from. The *owner* of a block is the node that should read it. The *ranks* of a block are a
-//! short list of nodes: first the owner, and then the backups that step in for the owner.
+//! The *ranks* of a block are a short list of nodes: first the owner, and then the backups that step in for the owner.
 //!
 //! The ranks are cached until the set of possible owners changes. This module does no I/O, and is part of
 //! [`crate::scheduler::PeerScheduler`].
@@ -66,8 +64,8 @@ impl Ownership {
         }
         self.checked = Some(now);
 
-        // A *draining* node is about to stop, or sends too slowly, and must not own blocks. This node is the first
-        // entry of the table, so skipping one entry leaves it out.
+        // A draining node must not own blocks. This node is the first entry of the table, so skipping one entry leaves
+        // it out.
         let skipped_entries = if nodes.is_draining(now) { 1 } else { 0 };
         let eligible = || nodes.iter().skip(skipped_entries).filter(|(_, node)| node.is_eligible_owner());
         let earliest_start = eligible().map(|(_, node)| node.started).min();

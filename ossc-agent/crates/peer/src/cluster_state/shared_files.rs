@@ -1,8 +1,8 @@
 //! Tracks which other nodes have which blocks of the model's files.
 //!
-//! Nodes that load the same model (*peers*) announce their downloaded blocks to each other. A peer that has a block is
-//! a *holder* of the block, and this node can fetch the block from it. Peers identify a file by its `ObjectId`, whereas
-//! a `FileId` is the file's index on this node.
+//! Peers announce their downloaded blocks to each other. A peer that has a block is a *holder* of the block, and this
+//! node can fetch the block from it. Peers identify a file by its `ObjectId`, whereas a `FileId` is the file's index on
+//! this node.
 //!
 //! To compare the progress of two nodes, imagine all files concatenated in the order in which they are loaded. A byte
 //! offset in that sequence is a *position*.

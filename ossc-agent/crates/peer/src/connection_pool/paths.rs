@@ -1,8 +1,7 @@
 //! Chooses the local network interface (NIC) and remote address for each request to a peer.
 //!
-//! A *peer*, or *member* of the cluster, is another node that shares blocks of a model with this node. Both nodes may
-//! have several NICs, and requests should use all of them. A peer is identified by its main address, and may announce
-//! further addresses.
+//! This node and its peer may have several NICs, and requests should use all of them. A peer is identified by its main
+//! address, and may announce further addresses.
 //!
 //! A *path* is a pair of a local NIC and one address of the peer. The first NIC is paired with the peer's first
 //! address, the second NIC with the second address, and so on. That pairing works if all NICs share one network, and

@@ -1,9 +1,8 @@
 //! Moves a node back to the usual port once that port is free.
 //!
-//! Nodes that load the same model form a *job*, and send each other blocks, normally all on the same port. When an
-//! inference engine restarts, the `ossc-agent run` of the previous engine often still holds that port. The new node
-//! then falls back to an alternate port, which a firewall may block. So the node also listens on the usual port as soon
-//! as it can.
+//! The nodes of a job send each other blocks, normally all on the same port. When an inference engine restarts, the
+//! `ossc-agent run` of the previous engine often still holds that port. The new node then falls back to an alternate
+//! port, which a firewall may block. So the node also listens on the usual port as soon as it can.
 //!
 //! If the port belongs to another job, it is left alone. That job releases the port for a moment when its load ends,
 //! but then needs it again.
