@@ -1,7 +1,7 @@
 //! Derives advice for a faster startup from the results of a trace.
 //!
-//! `ossc-agent trace` measures where a program's startup time (its *start*) went. This module turns the longest waits
-//! into hints, such as "raise the program's CPU limit".
+//! `ossc-agent trace` measures where the time of a program's [start](crate::start) went. This module turns the longest
+//! waits into hints, such as "raise the program's CPU limit".
 //!
 //! A wait gets a hint only if a known remedy applies. Some waits never get one, because the trace cannot tell why the
 //! program waited: sleeps, devices, child processes and reads with `O_DIRECT`.

@@ -1,12 +1,11 @@
 //! Works out what a program was waiting for during its startup.
 //!
-//! `ossc-agent trace` prints a table of where the startup time went. Each *row* of the table is a category, such as the
-//! disk, idle time or locks. Two kinds of data go into the table:
+//! `ossc-agent trace` prints a table of where the startup time went. Two kinds of data go into its [rows](crate::rows):
 //!
-//! - The timeline divides the startup into short *intervals*. For each interval, it measures exactly how long the
-//!   program waited for the disk, and how long it was idle. It does not know why.
-//! - Samples, taken from time to time, name the *blocker* that the program is waiting for, such as a lock. They measure
-//!   no durations. The period that the samples assign to one blocker is a *span*.
+//! - The [timeline](crate::timeline) divides the startup into short intervals. For each interval, it measures exactly
+//!   how long the program waited for the disk, and how long it was idle. It does not know why.
+//! - [Samples](crate::samples), taken from time to time, name the blocker that the program is waiting for, such as a
+//!   lock. They measure no durations. They assign a span of time to each blocker.
 //!
 //! Where a span overlaps an interval, this module moves time from the rows `Disk` and `Idle` to the blocker's row. The
 //! sum of all rows does not change. Time without a known blocker stays in its row. The module does no I/O.

@@ -1,7 +1,7 @@
 //! Describes what a program waited for, such as a mount, host, lock or process.
 //!
-//! The report of a trace divides a program's startup time into *rows*, such as the disk and the network. Below each
-//! row, the report lists the *causes* of the waits, such as one particular host.
+//! The report of a trace divides a program's startup time into [rows](crate::rows). Below each row, the report lists
+//! the *causes* of the waits, such as one particular host.
 
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Defines the settings of `ossc-agent trace`, which shows how programs read model files.
 //!
-//! The eBPF programs of a trace need root, so they may run in a second process, the *tracer*. The settings are
-//! serializable so that they can be sent to that process.
+//! The eBPF programs of a trace need root, so they may run in a separate [tracer](crate::tracer) process. The settings
+//! are serializable so that they can be sent to that process.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Defines the errors of a trace, which records how a program accesses a model's files.
 //!
-//! Two parties take part, and they may be separate processes. The unprivileged *caller* requests the trace, and starts
-//! the traced program. The privileged *tracer* runs the probes (eBPF programs).
+//! Two parties take part, and they may be separate processes. The unprivileged caller requests the trace, and starts
+//! the traced program. The privileged [tracer](crate::tracer) runs the probes.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,7 +1,7 @@
 //! Renders the result of `ossc-agent trace` as a self-contained HTML page.
 //!
 //! The page shows where the traced program spent its startup time. For each file, it also plots the accessed offsets
-//! against time. A *mark* is one shape in such a plot, and stands for one or more accesses.
+//! against time, as [marks](crate::plot).
 //!
 //! The page needs no other file or server, so it can be sent and opened anywhere. A script in the template
 //! `html/page.html` draws the plots. This module inserts the script's data as JSON.

@@ -6,7 +6,7 @@
 //!
 //! The agent's command line calls [`run()`], which starts the program as the user who invoked the command. The
 //! [`tracer`] needs privileges, so it runs either on a thread of the same process or in a separate process under sudo.
-//! Its *probes* (eBPF programs) report events, which take these paths:
+//! Its [probes](ossc_bpf) report events, which take these paths:
 //!
 //! - Each file access goes to a [`recorder`], which counts the accesses and merges related ones into one line.
 //! - Each change of a thread's state goes to a [`timeline`].

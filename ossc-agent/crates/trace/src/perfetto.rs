@@ -5,9 +5,10 @@
 //! `M` names a process or a track, `X` is a slice (a bar with a beginning and a duration), and `C` sets a counter. A
 //! track is a horizontal lane in the viewer, which the format identifies by a thread id.
 //!
-//! A trace records which bytes of which files a program accesses. Consecutive accesses are merged into one *line* of
-//! the trace, and each line becomes a slice. Slices on one track must not overlap, but the lines of one thread do
-//! overlap if the thread reads two files at a time. Such a thread gets additional tracks, with made-up thread ids.
+//! A trace records which bytes of which files a program accesses. Consecutive accesses are merged into one
+//! [line](crate::coalesce) of the trace, and each line becomes a slice. Slices on one track must not overlap, but the
+//! lines of one thread do overlap if the thread reads two files at a time. Such a thread gets additional tracks, with
+//! made-up thread ids.
 //!
 //! Each process also gets a counter of the bytes that it has read or accessed by page faults. A further track shows
 //! where the process spent its startup time. That time is divided into categories such as "idle", each of which is a

@@ -4,9 +4,9 @@
 //! of which covers a range of a file. This module keeps the number of marks small enough for one page, however long the
 //! trace is. It does no I/O.
 //!
-//! A *line* of the trace is a series of consecutive accesses. At first, every line is one mark. When there are too many
-//! marks, the time axis and each file's offset axis are divided into equal parts, called *bins*. Two marks of the same
-//! thread, kind of access and file are then merged if they share a time bin and are at most one offset bin apart.
+//! At first, every [line](crate::coalesce) of the trace is one mark. When there are too many marks, the time axis and
+//! each file's offset axis are divided into equal parts, called *bins*. Two marks of the same thread, kind of access
+//! and file are then merged if they share a time bin and are at most one offset bin apart.
 //!
 //! The bins are enlarged until few enough marks remain. The initial bins are smaller than a pixel, so the first merge
 //! loses only details that would be visible after zooming in.

@@ -3,8 +3,8 @@
 //! `ossc-agent trace` explains where the startup time of a command went. The command may run a compiler hundreds of
 //! times. No single run stands out, but all runs together may take most of the time. So the report shows their sum.
 //!
-//! The startup is divided into *intervals*. The time in each interval is divided into categories, the *rows* of the
-//! report.
+//! The [timeline](crate::timeline) divides the startup into intervals, and the time in each interval into the
+//! [rows](crate::rows) of the report.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

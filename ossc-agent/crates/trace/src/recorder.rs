@@ -1,9 +1,9 @@
-//! Records the file accesses that the probes (eBPF programs) report.
+//! Records the file accesses that the probes report.
 //!
 //! `ossc-agent trace` shows how a program reads its model, and what it waits for while it starts. The probes send an
-//! event for each access. The recorder counts the access, and merges related accesses into one *line* of the trace's
-//! output. When the probes notice that a process opens a file of model weights, the recorder adds that file to the
-//! traced files.
+//! event for each access. The recorder counts the access, and merges related accesses into one [line](crate::coalesce)
+//! of the trace's output. When the probes notice that a process opens a file of model weights, the recorder adds that
+//! file to the traced files.
 //!
 //! The probes also report the *steps* of a thread, such as falling asleep or opening a file. The recorder passes the
 //! steps to [`Timeline`] and [`Waits`], which account for the program's startup time.

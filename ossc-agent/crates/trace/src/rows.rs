@@ -1,7 +1,7 @@
 //! The categories into which a program's startup time is divided.
 //!
-//! `ossc-agent trace` reports where the time goes between the launch of a program and the moment when it is ready. This
-//! period is called the *start*. Each category, such as "waiting for the disk", is one *row* of the report.
+//! `ossc-agent trace` reports where the time of a [start](crate::start) goes. Each category, such as "waiting for the
+//! disk", is one *row* of the report.
 
 use std::ops::{Index, IndexMut};
 

@@ -1,8 +1,8 @@
 //! Starts and supervises the program that `ossc-agent trace` observes.
 //!
-//! Tracing needs eBPF programs (the *probes*), and therefore privileges. But the user's program must not run as root.
-//! So a trace has two parts, which talk over a socket. The [`tracer`] runs the probes, and may be a separate process
-//! that runs as root.
+//! Tracing needs the [probes](ossc_bpf), and therefore privileges. But the user's program must not run as root. So a
+//! trace has two parts, which talk over a socket. The [`tracer`] runs the probes, and may be a separate process that
+//! runs as root.
 //!
 //! This module is the other part, and keeps the user's identity and environment. It opens the output, starts the
 //! program, forwards signals to the program, and runs the user's `--ready` command.

@@ -1,9 +1,9 @@
 //! Samples what the sleeping threads of a program wait for.
 //!
-//! `ossc-agent trace` explains why a program is slow to start. Its probes (eBPF programs) measure how long threads
-//! sleep, but not why. So a separate thread, the sampler, takes a sample about every 10 ms. It reads the current system
-//! call of each sleeping thread from /proc, and follows the call's arguments to a file, a socket or a process. What it
-//! finds there is the thread's *blocker*. A wait that may be delaying the program is a *suspect*.
+//! `ossc-agent trace` explains why a program is slow to start. Its [probes](ossc_bpf) measure how long threads sleep,
+//! but not why. So a separate thread, the sampler, takes a sample about every 10 ms. It reads the current system call
+//! of each sleeping thread from /proc, and follows the call's arguments to a file, a socket or a process. There it
+//! finds the thread's blocker.
 //!
 //! A thread that has not woken since the last sample is not examined again. A single short wait may be missed, but
 //! frequent short waits are hit in proportion to their total time.

@@ -1,9 +1,8 @@
 //! Stores samples of what a program waits for, and turns them into time spans.
 //!
-//! The timeline of a trace divides a program's startup into *rows*, such as "waiting for the disk" and "idle". To
-//! explain these two rows, a sampler regularly looks at the program's sleeping threads. Each *sample* lists the waits
-//! that may be delaying the program at that moment, the *suspects*. A suspect's *blocker* is what its thread waits for,
-//! such as a lock or a remote host.
+//! The timeline of a trace divides a program's startup into [rows](crate::rows), such as "waiting for the disk" and
+//! "idle". To explain these two rows, a sampler regularly looks at the program's sleeping threads. Each *sample* lists
+//! the suspects at that moment, each with its blocker.
 //!
 //! Consecutive equal samples are stored together as a *run*. In the end, a run becomes a *span* of time, which is
 //! blamed on one of the run's suspects.

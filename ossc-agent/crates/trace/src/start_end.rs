@@ -1,11 +1,12 @@
 //! Detects when the traced program is ready, and ends its measured startup there.
 //!
-//! `ossc-agent trace` records a *timeline* of a program's startup. The timeline shows the program's ports, its first
-//! access to weights, and its idle periods. From these, [`Readiness`] decides whether the program is ready.
+//! `ossc-agent trace` records a [timeline](crate::timeline) of a program's startup. The timeline shows the program's
+//! ports, its first access to weights, and its idle periods. From these, [`Readiness`] decides whether the program is
+//! ready.
 //!
-//! A server's HTTP health check (its *health route*) gives a certain answer. Without such a route, there is only a
-//! *guess*, and the recording continues because the program may still warm up. Once the guess is final, the end of the
-//! startup is set back to the beginning of the last idle period.
+//! A server's health route gives a certain answer. Without such a route, there is only a guess, and the recording
+//! continues because the program may still warm up. Once the guess is final, the end of the startup is set back to the
+//! beginning of the last idle period.
 
 use std::sync::Mutex;
 use std::time::Duration;

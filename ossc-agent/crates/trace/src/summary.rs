@@ -1,8 +1,9 @@
 //! Computes the access statistics of each traced file.
 //!
-//! A trace shows how a program reads its model. eBPF probes report each *access* to a file: an open, a read, a change
-//! of a mapping, or a page fault. There can be millions of accesses, so the trace ends with a summary for each file.
-//! The summary tells how much of the file was accessed, by which calls, by how many threads, in which order, and when.
+//! A trace shows how a program reads its model. The [probes](ossc_bpf) report each access to a file: an open, a read, a
+//! change of a mapping, or a page fault. There can be millions of accesses, so the trace ends with a summary for each
+//! file. The summary tells how much of the file was accessed, by which calls, by how many threads, in which order, and
+//! when.
 //!
 //! Every reported access counts here, even if the trace's detailed output has left it out. The module does no I/O.
 
@@ -59,7 +60,7 @@ pub(super) struct FileSummary {
     pub(super) faults: u64,
     /// The number of bytes that page faults made accessible in the readers' mappings.
     pub(super) fault_bytes: u64,
-    /// The number of calls that had to wait for a *gate*, a fanotify listener that blocks reads of missing bytes.
+    /// The number of calls that had to wait for a gate.
     pub(super) stalls: u64,
     /// How long those calls waited in total.
     pub(super) stalled_ns: u64,

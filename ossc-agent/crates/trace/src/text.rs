@@ -3,9 +3,8 @@
 //! A trace shows how processes access files. While it runs, `Text` prints a line for each access or group of related
 //! accesses. Alternatively, `Top` redraws a table of the files, like top(1).
 //!
-//! Both end with a summary. The summary has statistics for each file, and explains the *start*: the time until the
-//! traced program was ready. If the trace itself goes to a file, in any format, the summary is printed to standard
-//! output.
+//! Both end with a summary. The summary has statistics for each file, and explains the [start](crate::start). If the
+//! trace itself goes to a file, in any format, the summary is printed to standard output.
 //!
 //! The wording may change at any time, so other tools should read the JSON format.
 

@@ -1,7 +1,7 @@
 //! Breaks a program's startup time down into categories, based on its threads' states.
 //!
-//! The traced program is typically an inference engine that loads a model. *Startup* lasts from its launch until it is
-//! ready. The result is a table with one [`Row`] per activity, such as computing or waiting for the disk.
+//! The traced program is typically an engine that loads a model. The result is a table with one [`Row`] per activity,
+//! such as computing or waiting for the disk.
 //!
 //! Each moment is added to exactly one row. The first line that matches decides:
 //!
@@ -382,8 +382,8 @@ impl Timeline {
             self.processes.push((process, Tally { counted_ns: now_ns, ..Tally::default() }));
         }
 
-        // ossc starts its keeper (a helper process that outlives the agent) by executing /proc/self/exe. That renames
-        // the process to `exe`, but it still belongs to ossc.
+        // ossc starts its keeper by executing /proc/self/exe. That renames the process to `exe`, but it still belongs
+        // to ossc.
         let is_ossc = name.starts_with(OSSC_PREFIX) || (name == "exe" && self.is_ossc(event.pid));
         if is_ossc && state != ThreadState::Ended {
             state = ThreadState::Asleep;

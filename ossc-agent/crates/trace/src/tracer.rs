@@ -1,8 +1,8 @@
 //! Runs the privileged part of `ossc-agent trace`, which records a program's file accesses and startup.
 //!
 //! A trace has two sides, which talk over a socket. The unprivileged *caller* ([`run`](super::run)) starts the user's
-//! program. The *tracer*, in this module, attaches the eBPF programs (the *probes*) and writes their results. The
-//! processes to trace are the *targets*. The time until the program is ready is its *start*.
+//! program. The *tracer*, in this module, attaches the [probes](ossc_bpf) to the [targets](ossc_bpf::Targets), and
+//! writes their results.
 //!
 //! The probes are attached first, and then the caller starts the program. A loop writes the recorded accesses until the
 //! program is ready or exits, a signal arrives, or the requested duration is over. The probes are stopped before the

@@ -5,8 +5,7 @@
 //! its main thread. The wait of another thread counts only if that thread later wakes the main thread. If no wait
 //! qualifies, the time is reported as idle.
 //!
-//! The thing that a thread waits for is a *blocker*, such as a file or a host. A wait that may be to blame for the
-//! delay is a *suspect*. The module does no I/O.
+//! A wait that may be to blame for the delay is a *suspect*. The module does no I/O.
 
 use std::path::PathBuf;
 
