@@ -3,10 +3,10 @@
 //! Users give settings as flags, as environment variables and in a configuration file. This crate merges and checks
 //! them, and the rest of ossc sees only the resulting `Config`.
 //!
-//! Some settings apply to only one way of loading. The *agent* is the service that shows a model's files at once, and
-//! blocks their readers until the bytes have arrived. `ossc-agent run` instead starts one program, such as
-//! `vllm serve`, and loads the models that the program's command names. The *Connector* is Alibaba Cloud's OSS
-//! Connector, whose configuration file ossc also reads.
+//! Some settings apply to only one way of loading. The agent shows a model's files at once, and blocks their readers
+//! until the bytes have arrived. `ossc-agent run` instead starts one program, such as `vllm serve`, and loads the
+//! models that the program's command names. The *Connector* is Alibaba Cloud's OSS Connector, whose configuration file
+//! ossc also reads.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -32,7 +32,7 @@ pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
 pub struct Config {
     /// What is loaded, and where.
     pub load: LoadSpec,
-    /// How the agent blocks and observes readers, which are the processes that read the model's files.
+    /// How the agent blocks and observes readers.
     pub agent: AgentSettings,
     /// What `run` has learned from the program's command line.
     pub run: RunSettings,

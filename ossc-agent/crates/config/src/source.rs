@@ -1,8 +1,8 @@
 //! Validates the settings of one source, and builds its configuration.
 //!
-//! A *source* is the place that a model comes from, such as `s3://my-bucket/qwen3/`. This module handles the settings
-//! that all sources have. The URL also selects a *kind* of source, such as S3 or Hugging Face. The code of that kind
-//! then fills in the rest, for example the endpoint and the credentials.
+//! This module handles the settings that all sources have. The source's URL also selects a [kind](ossc_origin::Kind),
+//! such as S3 or Hugging Face. The code of that kind then fills in the rest, for example the endpoint and the
+//! credentials.
 
 use std::ffi::CStr;
 use std::time::Duration;

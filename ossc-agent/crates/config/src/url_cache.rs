@@ -3,7 +3,7 @@
 //! `ossc-agent run` may load `s3://bucket/qwen` into `~/.cache/ossc/models/qwen_HASH/qwen_CHOICE_1`, for example:
 //! - `~/.cache/ossc/models` is a cache *root*.
 //! - `qwen_HASH` is the URL's *folder*.
-//! - `qwen_CHOICE_1` is a *model directory*, which holds one version of the model. Inference engines read different
+//! - `qwen_CHOICE_1` is a model directory, which holds one version of the model. Inference engines read different
 //!   subsets of a model's files, so its name includes a hash of this *choice of files*.
 
 use std::os::unix::fs::MetadataExt;
@@ -201,9 +201,8 @@ pub struct ChosenVersion {
 impl ChosenVersion {
     /// The environment variable that passes this value, as JSON, to a `run` that ossc itself executes.
     ///
-    /// ossc executes `run` in three cases: to restart an agent (the process that loads the model), to start an agent
-    /// through sudo, and to load for a program that is configured for the OSS Connector. The user's program does not
-    /// inherit the variable.
+    /// ossc executes `run` in three cases: to restart an agent, to start an agent through sudo, and to load for a
+    /// program that is configured for the OSS Connector. The user's program does not inherit the variable.
     pub const VARIABLE: &str = env_vars::internal::OSSC_RUN_VERSION;
 
     pub(crate) fn of(env: &Environment) -> Option<Self> {

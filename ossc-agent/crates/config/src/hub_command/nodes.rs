@@ -1,8 +1,8 @@
 //! Finds the first node of an inference engine that runs on several machines.
 //!
-//! Each machine (*node*) of such an engine loads the same model, so the nodes can share the download. They must find
-//! each other for that. The engine's own options, such as `--master-addr`, already give every node the address of the
-//! first node. ossc contacts that node if its own settings name no other.
+//! Each node of such an engine loads the same model, so the nodes can share the download. They must find each other for
+//! that. The engine's own options, such as `--master-addr`, already give every node the address of the first node. ossc
+//! contacts that node if its own settings name no other.
 
 use std::ffi::OsString;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
 //! Finds a known inference engine in the user's command, and reads the engine's settings.
 //!
-//! In `env A=1 vllm serve ORG/NAME`, the *engine* is vLLM, its *program* is `vllm`, and its *subcommand* is `serve`.
-//! `env` is a *wrapper*. The engine's options and environment variables decide which model it reads, and where it looks
+//! In `env A=1 vllm serve ORG/NAME`, the engine is vLLM, its *program* is `vllm`, and its *subcommand* is `serve`.
+//! `env` is a wrapper. The engine's options and environment variables decide which model it reads, and where it looks
 //! for that model. ossc needs both answers to download the model for the engine.
 
 mod wrappers;

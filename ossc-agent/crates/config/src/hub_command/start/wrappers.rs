@@ -1,6 +1,6 @@
 //! Decides whether an engine behind a wrapper, such as gosu, finds the loaded model.
 //!
-//! In `gosu app vllm serve org/name`, the *wrapper* gosu starts the inference engine vLLM as the user `app`. The engine
+//! In `gosu app vllm serve org/name`, the wrapper gosu starts the inference engine vLLM as the user `app`. The engine
 //! looks for the model in that user's cache. A download into any other cache would be wasted.
 //!
 //! So ossc loads the model only if it can fill the cache that the engine will read. Behind a job scheduler, for
