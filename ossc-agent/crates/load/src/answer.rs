@@ -1,8 +1,7 @@
 //! Keeps the listing of a model's files, so that one command requests it only once.
 //!
-//! A *source* is the place that a model comes from, such as `oss://bucket/prefix`. `ossc-agent run` lists the source in
-//! order to choose how the user's program starts. The download follows in the same process or in a helper process. It
-//! reuses the saved answer, and does not list the source again.
+//! `ossc-agent run` lists the source in order to choose how the user's program starts. The download follows in the same
+//! process or in a helper process. It reuses the saved answer, and does not list the source again.
 
 use std::time::Duration;
 

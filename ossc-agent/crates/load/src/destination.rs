@@ -1,8 +1,7 @@
 //! Describes where the files of a load go: a directory, or a hub's cache.
 //!
-//! The files either stay in a plain *model directory*, or move on into the local cache of a model hub such as Hugging
-//! Face. In both cases, the model directory holds the state of the load. The destination is determined once, before the
-//! load begins.
+//! The files either stay in a plain model directory, or move on into the hub's cache. In both cases, the model
+//! directory holds the state of the load. The destination is determined once, before the load begins.
 //!
 //! Each `match` in this file lists every variant, so that a new variant cannot be overlooked.
 
@@ -169,8 +168,8 @@ impl Destination {
 
     /// Undoes the creation of the files, for a load that cannot start.
     ///
-    /// `is_takeover` means that a keeper (the process that keeps readers blocked while the agent restarts) is still
-    /// blocking readers. In that case, root stays the owner of the destination.
+    /// `is_takeover` means that a keeper is still blocking readers. In that case, root stays the owner of the
+    /// destination.
     pub(crate) fn undo(&self, model: &ModelFiles, is_takeover: bool) -> Result<()> {
         // The closure would run once the incomplete files are hidden. Nothing has to happen at that point.
         model.roll_back(|| ())?;

@@ -1,8 +1,8 @@
 //! Lists the ways in which a load ends, and what happens to its files.
 //!
 //! When a load ends, two things must be decided. If the load was an update, either the new or the previous version of
-//! the model stays visible. And incomplete files are either kept for the next load, or passed on to the program's
-//! *client*. The client is a hub library, such as huggingface_hub, that can fetch missing files by itself.
+//! the model stays visible. And incomplete files are either kept for the next load, or passed on to the hub's client in
+//! the program, which can fetch missing files by itself.
 //!
 //! This module only decides, and does no I/O.
 

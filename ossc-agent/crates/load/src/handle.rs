@@ -1,11 +1,8 @@
 //! The handle of a running load: its progress, priorities, cancellation and end.
 //!
-//! A *load* downloads one model from its store. The code that drives it, the *driver*, calls [`Load::next_event`] in a
-//! loop, and finally calls [`Load::finish`]. There are two drivers. The module `download` needs no privileges, and
-//! shows only complete files. The privileged *agent* shows the files at once, and blocks each reading process until its
-//! bytes have arrived.
-//!
-//! Several nodes that load the same model can exchange its blocks. These nodes are *peers*.
+//! The code that drives a load, the *driver*, calls [`Load::next_event`] in a loop, and finally calls [`Load::finish`].
+//! There are two drivers. The module `download` needs no privileges, and shows only complete files. The agent shows the
+//! files at once, and blocks each reading process until its bytes have arrived.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 //! A download to a slow disk has to wait for the disk. A download into memory does not, but takes memory that the
 //! user's program may need. [`MemoryFacts::choose`] weighs the two, and does no I/O.
 //!
-//! A model in memory consists of *anonymous files*, which have no path. The program can read them only through ossc's
-//! `LD_PRELOAD` library, which substitutes an anonymous file when the program opens a model file. So memory is an
-//! option only if the program starts during the download (the *load*), and runs with that library.
+//! A model in memory consists of anonymous files. The program can read them only through ossc's `LD_PRELOAD` library,
+//! which substitutes an anonymous file when the program opens a model file. So memory is an option only if the program
+//! starts during the load, and runs with that library.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;

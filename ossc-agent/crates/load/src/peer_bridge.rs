@@ -1,4 +1,4 @@
-//! Connects a model's download to its peers, the other nodes that load the same model.
+//! Connects a model's download to its peers.
 //!
 //! Peers exchange blocks, so that not every node has to read every block from the store. A peer may ask this node for a
 //! block that is still missing here. The request then goes to the fetcher, which downloads the block.

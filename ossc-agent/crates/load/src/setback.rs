@@ -4,8 +4,8 @@
 //! the program. A restarted container would make the same choice, and be killed again.
 //!
 //! The kernel may kill the whole container at once, so no process can be relied on to record the kill. Instead, a load
-//! writes a *marker* file before it fills the memory, and removes the marker once nothing can go wrong anymore. The
-//! next start examines the markers that are left behind.
+//! writes a [marker](ossc_modeldir::Marker) before it fills the memory, and removes the marker once nothing can go
+//! wrong anymore. The next start examines the markers that are left behind.
 //!
 //! Errors in reading and writing the markers are ignored. Without a marker, the next load merely makes the same choice
 //! as the first load did.

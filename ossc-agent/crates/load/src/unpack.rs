@@ -5,7 +5,7 @@
 //!
 //! A fetcher downloads each layer block by block (see `stream`). One thread hashes the blocks, and another decodes them
 //! and writes the files (see `archive`). The layer itself is never stored. Its files become valid only once its digest
-//! matches (`ossc_modeldir::UnpackedFiles`). The list of these files, the layer's *index*, is kept for later loads.
+//! matches (`ossc_modeldir::UnpackedFiles`). The layer's index is kept for later loads.
 
 mod archive;
 mod stream;

@@ -1,6 +1,6 @@
 //! The two traits through which a download reports its events.
 //!
-//! A download fetches a model's files (*objects*) from a source such as a bucket. Two parties follow it. A
+//! A download fetches a model's [objects](ossc_base::Object) from a source such as a bucket. Two parties follow it. A
 //! `DownloadObserver` acts for the programs that wait for the files: it learns when a file is complete, and says which
 //! files to fetch next. A `DownloadMonitor` only shows the progress to the person who runs the command.
 
@@ -26,7 +26,7 @@ pub trait DownloadObserver {
 
     /// Called once the files have been created.
     ///
-    /// An *update* replaces another version of the model. It makes none of the files visible until all are complete.
+    /// An update makes none of the files visible until all are complete.
     fn started(&mut self, _load: &Load, _is_update: bool) {}
 
     /// Called if programs may read a complete file whose name still waits for the disk ([`File::release`]).

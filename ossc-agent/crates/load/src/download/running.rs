@@ -1,9 +1,7 @@
 //! Runs a download from the creation of its files to its final report.
 //!
-//! The *fetcher* downloads blocks in its own threads, and sends an event when a file is complete. The loop here then
-//! *publishes* the file, which makes it visible to programs. Two listeners follow the download. The *observer* acts for
-//! the command that started the download: it can ask for certain files first, or end the download. The *monitor*
-//! provides the download's status.
+//! The [fetcher](ossc_fetch) downloads blocks in its own threads, and sends an event when a file is complete. The loop
+//! here then publishes the file. An [observer and a monitor](super::observer) follow the download.
 //!
 //! The files go either to the disk or into memory. A load into memory also copies its files to the disk.
 

@@ -1,8 +1,8 @@
 //! Unpacks one layer of a container image, and writes the model's files in it.
 //!
-//! An image is a stack of *layers*. A layer is usually a tar archive (tar(5)), compressed with gzip (RFC 1952) or zstd
+//! An image is a stack of layers. A layer is usually a tar archive (tar(5)), compressed with gzip (RFC 1952) or zstd
 //! (RFC 8878). Only the entries in the model's folder matter here. Besides files and links, a layer may contain
-//! *whiteouts*: entries that delete files of the layers below it (OCI Image Specification, layer.md).
+//! whiteouts: entries that delete files of the layers below it (OCI Image Specification, layer.md).
 //!
 //! The compression is detected from the first bytes, as in containerd, because the tools that pack layers often declare
 //! the wrong media type.

@@ -1,8 +1,8 @@
 //! Turns the parallel download of a container image's layers into sequential streams of bytes.
 //!
-//! A *layer* is an archive, and its decoder needs the bytes in order. The *fetcher*, which downloads blocks over many
-//! connections, delivers them in any order. So each layer's reader asks the fetcher only for a *window* of blocks ahead
-//! of its position. If the next block has not arrived, the reader *demands* it, which makes the block urgent.
+//! A layer is an archive, and its decoder needs the bytes in order. The [fetcher](ossc_fetch) uses many connections,
+//! and delivers the blocks in any order. So each layer's reader asks the fetcher only for a *window* of blocks ahead of
+//! its position. If the next block has not arrived, the reader demands it, which makes the block urgent.
 //!
 //! A layer is never stored. Its blocks stay in memory until they are read, so the windows bound the memory. The fetcher
 //! is the same as for ordinary files, so retries, rate limits and metrics work as in any other download.
