@@ -1,6 +1,6 @@
 //! Creates and connects the Unix sockets through which a running load is controlled.
 //!
-//! The sockets are in the [state directory](crate::state_dir). For example, the agent answers commands at
+//! The sockets are in the [state directory](mod@crate::state_dir). For example, the agent answers commands at
 //! `.ossc/status`. The keeper listens at `.ossc/keeper`. This module handles only the access control, and not the
 //! protocols.
 //!

@@ -5,7 +5,7 @@
 //! never follows a symbolic link, leaves the directory or crosses a mount, even if another process changes the
 //! directory at the same time.
 //!
-//! ossc keeps its own records in the [state directory](crate::state_dir).
+//! ossc keeps its own records in the [state directory](mod@crate::state_dir).
 
 use std::fs::File;
 use std::io;

@@ -1,7 +1,7 @@
 //! Errors in preparing and writing the files of a model directory.
 //!
 //! The messages here tell an operator what went wrong in the model directory or its
-//! [state directory](crate::state_dir), and what to do.
+//! [state directory](mod@crate::state_dir), and what to do.
 //!
 //! Names and paths are printed quoted and escaped, because object keys are untrusted input. A message does not repeat
 //! the text of its underlying error (`source`), because callers print the whole chain of errors.
