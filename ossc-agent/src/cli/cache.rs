@@ -1,7 +1,7 @@
 //! `ossc-agent cache`: lists and removes the models in a user's cache.
 //!
 //! When ossc loads a URL such as `s3://bucket/model` for a user, it keeps each version of the model in that user's
-//! cache. Such a version is an *entry*, and the directories that contain entries are the cache's *roots*.
+//! cache. The command shows these versions as entries, from all of the cache's roots.
 //!
 //! Results go to standard output, errors to standard error. `run/url_cache/entries.rs` accesses the files.
 

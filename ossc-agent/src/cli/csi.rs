@@ -1,8 +1,8 @@
 //! Implements `ossc-agent csi`, the commands that ossc's pods run on Kubernetes.
 //!
-//! ossc's Helm chart installs a *driver* on each node. The driver provides models to pods as volumes, through the
-//! Container Storage Interface (CSI). `csi node` runs the driver, and `csi status` queries it. The other commands
-//! remove the models when the chart is uninstalled.
+//! ossc's Helm chart installs the [driver](ossc_driver) on each node. The driver provides models to pods as volumes,
+//! through the Container Storage Interface (CSI). `csi node` runs the driver, and `csi status` queries it. The other
+//! commands remove the models when the chart is uninstalled.
 
 use std::path::PathBuf;
 

@@ -1,12 +1,11 @@
 //! `ossc-agent hide`: hides incomplete model files that nothing guards any longer.
 //!
-//! The agent shows a model's files while it is still downloading them, and blocks readers until their bytes arrive. A
-//! helper process, the *keeper*, blocks the readers while the agent restarts. After a crash of the machine, neither
-//! process exists, and programs would read zeros in place of the missing bytes. So `ossc-hide.service` runs this
-//! command early at boot, to *hide* the incomplete files by removing their names.
+//! After a crash of the machine, neither the agent nor its [keeper](ossc_keeper) holds the readers of incomplete files,
+//! and programs would read zeros in place of the missing bytes. So `ossc-hide.service` runs this command early at boot,
+//! to hide the incomplete files.
 //!
-//! The command also removes leftover *kernel locks*, which are eBPF programs that fail reads of incomplete files. A
-//! lock is left over if its model directory no longer exists.
+//! The command also removes leftover [kernel locks](ossc_bpf::lock). A lock is left over if its model directory no
+//! longer exists.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,10 +1,7 @@
 //! `ossc-agent keeper`: runs the keeper service of a node.
 //!
-//! An *agent* downloads a model, and blocks the readers of bytes that have not arrived. If the agent dies, a second
-//! process must keep these readers blocked until the next agent starts. That process is the *keeper*.
-//!
-//! The service starts a keeper for each agent that connects to it. Without the service, an agent starts its own keeper.
-//! In both cases, the keeper runs this same subcommand, with hidden flags.
+//! The service starts a [keeper](ossc_keeper) for each agent that connects to it. Without the service, an agent starts
+//! its own keeper. In both cases, the keeper runs this same subcommand, with hidden flags.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

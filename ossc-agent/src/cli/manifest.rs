@@ -1,7 +1,7 @@
 //! The command `ossc-agent manifest`, which creates keys, and creates and checks manifests.
 //!
 //! Nodes can fetch the blocks of a model from each other, and a malicious node could forge a block. So the model's
-//! publisher signs a *manifest*, a list of the hashes of all blocks. `ossc_peer::manifest` defines the format.
+//! publisher signs a [manifest](ossc_peer::manifest).
 
 use std::path::PathBuf;
 

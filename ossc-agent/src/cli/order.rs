@@ -1,11 +1,11 @@
 //! `ossc-agent order`: shows, exports, imports and forgets learned read orders.
 //!
 //! ossc records in which order a program reads the byte ranges of a model. The next load downloads the ranges in that
-//! *learned order*, so that the program waits less. Each recording is a *run*. Runs are kept for each model and for
+//! learned order, so that the program waits less. The recorded [runs](ossc_order::Run) are kept for each model and for
 //! each command that has read it. Exporting them lets another node benefit from its first load on.
 //!
-//! With `--starts`, the subcommands work on *start records* instead. These list the files that a program of
-//! `ossc-agent run` reads while it starts.
+//! With `--starts`, the subcommands work on the [start records](ossc_order::StartRecord) of the programs of
+//! `ossc-agent run` instead.
 //!
 //! This command only reads and writes the stored files, so no load needs to be running. Results go to standard output,
 //! and errors to standard error.

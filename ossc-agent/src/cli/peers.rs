@@ -1,7 +1,7 @@
 //! `ossc-agent peers`: creates the certificates by which nodes authenticate each other.
 //!
-//! Machines (*nodes*) that load the same model can exchange its blocks, and are then each other's *peers*. The operator
-//! runs `init-ca` once for the cluster, and `issue` once for each node. Both only create files, and contact no node.
+//! The operator runs `init-ca` once for the cluster, and `issue` once for each node. Both only create files, and
+//! contact no node.
 
 use std::path::PathBuf;
 

@@ -1,11 +1,9 @@
 //! `ossc-agent status`, `cancel`, `prefetch` and `evict`: query and control a running load.
 //!
-//! A *load* is the process that brings a model into its model directory. The user names the load by that directory or
-//! by the model's URL, and the commands then talk to the load over a Unix socket. Answers go to standard output, errors
-//! to standard error.
+//! The user names a load by its model directory or by the model's URL, and the commands then talk to the load over a
+//! Unix socket. Answers go to standard output, errors to standard error.
 //!
-//! There are two kinds of load. An *agent* is privileged, and shows files before they are complete. A *download* is
-//! unprivileged, and shows each file once it is complete.
+//! The load may be that of an agent, or an unprivileged download.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::{Component, Path, PathBuf};

@@ -1,7 +1,7 @@
 //! `ossc-agent supervise`: runs as process 1 of a container, and restarts the agent.
 //!
-//! The agent is the process that loads the model. If it were process 1 itself, its crash would end the whole container.
-//! This file only prepares the arguments, and `ossc_keeper::supervise` does the work.
+//! If the agent were process 1 itself, its crash would end the whole container. This file only prepares the arguments,
+//! and `ossc_keeper::supervise` does the work.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;

@@ -1,8 +1,8 @@
 //! `ossc-agent trace`: parses the arguments, runs the trace and sets the exit status.
 //!
 //! The command shows how a program reads its files, and where the time of its start goes. The work is done in
-//! `ossc_trace`, whose eBPF programs (the *probes*) observe the traced processes. The probes need privileges. So they
-//! may run in a separate process under sudo, the *tracer*.
+//! `ossc_trace`, whose [probes](ossc_bpf) observe the traced processes. The probes need privileges. So they may run in
+//! a separate tracer process under sudo.
 
 mod hints;
 
