@@ -1,8 +1,8 @@
 //! Keeps the program of `run` from reading the holes of an abandoned load.
 //!
 //! An agent makes files visible before they are complete, and blocks their readers. While the agent restarts, its
-//! *keeper* process blocks the readers. A load is *abandoned* if both processes are gone, for example after a power
-//! loss. The missing bytes, or *holes*, then read as zeros.
+//! [keeper](ossc_keeper) blocks the readers. A load is *abandoned* if both processes are gone, for example after a
+//! power loss. The missing bytes (holes) then read as zeros.
 //!
 //! The incomplete files stay visible until root starts an agent or runs `ossc-agent hide`. So when `run` starts a
 //! program without an agent, it calls this module first.

@@ -1,6 +1,6 @@
 //! Keeps a sidecar's download from taking the disk space that the engine's image needs.
 //!
-//! In a Kubernetes pod, a *sidecar* container starts to download the model before the node has pulled the image of the
+//! In a Kubernetes pod, a sidecar container starts to download the model before the node has pulled the image of the
 //! inference engine. The sidecar cannot know the size of that image. So it checks the free space before the download,
 //! and keeps checking until `ossc-agent run` in the engine's container takes over.
 //!

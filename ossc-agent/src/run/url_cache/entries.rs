@@ -1,8 +1,8 @@
 //! Lists and removes the model directories in all places of a user's cache.
 //!
 //! `ossc-agent run` keeps the models that it downloads from a URL such as `s3://models/m` in a cache. The cache has one
-//! or more root folders, its *places*. A place has a folder for each URL, and that folder has a model directory for
-//! each version. The command `ossc-agent cache` shows each model directory as an *entry*.
+//! or more places. A place has a folder for each URL, and that folder has a model directory for each version. The
+//! command `ossc-agent cache` shows each model directory as an *entry*.
 //!
 //! A place may contain unrelated files too, which must never be removed. So a directory counts as an entry only if ossc
 //! chose its name. The module `dirs` makes the current names, and release 0.4 had names of its own.

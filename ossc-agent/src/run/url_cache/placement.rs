@@ -3,9 +3,8 @@
 //! `ossc-agent run vllm serve s3://models/m` downloads the model into the user's cache, where each version of the URL
 //! has its own directory. To *reserve* a directory is to lock it, so that nobody removes it while the program runs.
 //!
-//! A program may need only a subset of the URL's files, which is called its *choice of files*. A directory with a
-//! larger choice is a *superset*. `ossc-agent download --cache` creates such directories. The cache may also have
-//! several root folders, or *places*, such as a read-only folder in a container image.
+//! A directory with a larger choice of files than the program needs is a *superset*. `ossc-agent download --cache`
+//! creates such directories. The cache may also have several [places](super::dirs).
 //!
 //! There are three cases:
 //! - A complete copy in another place is used where it is.

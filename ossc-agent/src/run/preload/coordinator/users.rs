@@ -1,8 +1,8 @@
 //! Tracks how a program's processes use a model, to decide when an update is safe.
 //!
-//! When a process begins to use the model, ossc normally *compares* the model directory with its source, and updates
-//! the directory if the source has changed. But a running server must not get a mix of two versions. So a process that
-//! has opened weights *keeps the version*: no comparison is made while that process lives.
+//! When a process begins to use the model, ossc normally compares the model directory with its source, and updates the
+//! directory if the source has changed. But a running server must not get a mix of two versions. So a process that has
+//! opened weights *keeps the version*: no comparison is made while that process lives.
 //!
 //! A server reads the model's configuration before its workers open the weights, and both must be of one version. So a
 //! process that has opened another file keeps the version too, but only until some process opens weights. Without that
