@@ -39,7 +39,7 @@ impl Object {
     ///
     /// A larger size can only come from a broken response, and the tables for so many blocks could exhaust the memory.
     pub const MAX_SIZE: u64 = 50_000 << 30;
-    /// The suffix that marks an ETag as that of a layer (an archive in a container image) that must be unpacked.
+    /// The suffix that marks an ETag as that of a layer of a container image that must be unpacked.
     ///
     /// The listing contains the layer instead of its files, because the files are known only after unpacking.
     pub const LAYER_MARK: &str = "_layer";
