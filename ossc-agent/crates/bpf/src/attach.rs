@@ -88,7 +88,7 @@ const MISSES_HUB_LOCK_WAITS: &str = "the time spent polling a lock, which counts
 const MISSES_HOST_NAMES: &str = "the names of hosts, which are shown by their addresses";
 const MISSES_PORTS: &str = "when a program listens, and so is ready";
 
-/// The probes that notice when a target (a traced process) starts a child or exits.
+/// The probes that notice when a target starts a child or exits.
 ///
 /// If only selected processes are traced, these probes are attached first, because a child that starts before they are
 /// attached would not be traced.
