@@ -105,8 +105,8 @@ impl Start<'_> {
         if self.has_ray_workers() {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());
         }
-        // A wrapper is a program that stands before the engine in the command. ossc's folder is private to this user
-        // and this machine, so the engine could not read it as another user or on another machine.
+        // ossc's folder is private to this user and this machine, so the engine could not read it as another user or on
+        // another machine.
         if let Some(wrapper) = self.nonlocal_wrapper() {
             return Err(format!("{wrapper} may start the engine as another user, or on another machine"));
         }
