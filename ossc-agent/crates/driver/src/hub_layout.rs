@@ -60,7 +60,7 @@ impl HubLayout {
             fs::write(file, commit)?;
         }
 
-        // The snapshot is the folder in which a client reads the files of a commit. Link it to the model's files.
+        // Link the snapshot to the model's files.
         symlink(format!("../../{DATA}"), folder.join("snapshots").join(commit))
     }
 }
