@@ -100,8 +100,8 @@ pub(super) trait Body {
         false
     }
 
-    /// Whether the body has ended without an error. If the response is a term (a run of chunks in Hugging Face's Xet
-    /// storage), the body may end before the end of the range.
+    /// Whether the body has ended without an error. If the response is a term, the body may end before the end of the
+    /// range.
     fn is_finished(&self) -> bool {
         false
     }

@@ -51,7 +51,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// The part's whole block, as an extent (a run of blocks) of length one.
+    /// The part's whole block, as an extent of length one.
     pub(super) fn extent(&self) -> Extent {
         Extent { file: self.file, blocks: self.block.0..self.block.0 + 1 }
     }

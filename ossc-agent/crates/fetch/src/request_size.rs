@@ -51,8 +51,8 @@ pub(super) fn last_part_bytes(path: &ConnectionController, block: BlockSize) -> 
         return None;
     }
 
-    // Divide the block into parts of equal size. Round up to whole slices, the smallest pieces of a block that a
-    // program can read before the rest has arrived.
+    // Divide the block into parts of equal size. Round up to whole slices, because a program can read nothing smaller
+    // before the rest of the block has arrived.
     Some(block.bytes().div_ceil(parts).next_multiple_of(Layout::SLICE_BYTES))
 }
 

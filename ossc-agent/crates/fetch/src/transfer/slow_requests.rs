@@ -190,8 +190,8 @@ impl Transfer<'_> {
     /// the request continues.
     fn part_bytes_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
         let number = self.connection?;
-        // Only requests to a distant store are preempted. A request for a term, a compressed piece of a file in Hugging
-        // Face's storage Xet, follows the rules of the module `terms` instead.
+        // Only requests to a distant store are preempted. A request for a term of Xet follows the rules of the module
+        // `terms` instead.
         if !request.meter.is_far() || self.term.is_some() {
             return None;
         }
