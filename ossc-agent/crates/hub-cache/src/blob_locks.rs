@@ -64,7 +64,7 @@ struct Lock {
     ///
     /// [`BlobLocks::new_demands`] then takes the name out, so that it reports each file only once.
     undemanded: Option<String>,
-    /// The object whose blob is complete but is not linked into the snapshot (the folder that programs read) yet.
+    /// The object whose blob is complete but is not linked into the snapshot yet.
     ///
     /// This is set only for a client that uses no symbolic links. Such a client would copy the blob into the snapshot.
     /// To prevent the copy, the load keeps the lock until the client asks for the file. The load then links the blob

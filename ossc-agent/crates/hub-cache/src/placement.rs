@@ -583,9 +583,8 @@ pub(crate) fn show_complete(cache: &HubCache, file: &ossc_modeldir::File) -> Res
 ///
 /// `path` is the model directory as this process sees it, and `name` is its path as the agent saw it.
 ///
-/// The two paths differ if the caller is the keeper service (which keeps readers blocked while an agent restarts),
-/// because that service has other mounts than the agent. The service can reach the cache only as the parent of
-/// `path`.
+/// The two paths differ if the caller is the keeper service, because that service has other mounts than the agent. The
+/// service can reach the cache only as the parent of `path`.
 pub fn release_abandoned_cache(path: &Path, name: &Path) {
     let Ok(folder) = Folder::open(&path.join("..")) else { return };
     let Some(cache) = from_folder(&folder.path(), name) else { return };
