@@ -13,8 +13,8 @@ pub const KEEPER_NAME: &str = "ossc-keeper";
 pub(super) const OWN_NAME: &str = "/proc/self/comm";
 /// The process name with which a parent tells its children that the container is stopping; at most 15 bytes.
 ///
-/// Two kinds of parent take this name when they are asked to stop: the supervisor (ossc's process 1 in a container),
-/// and the keeper service (which starts the keepers of a node). Their children read the name from /proc.
+/// Two kinds of parent take this name when they are asked to stop: the supervisor and the keeper service. Their
+/// children read the name from /proc.
 pub(super) const STOPPING_NAME: &str = "ossc-stopping";
 /// Names of the programs that start a container's main process.
 ///

@@ -30,7 +30,7 @@ use ossc_sys::wait;
 
 /// The interval of the keeper's periodic work:
 /// - checking whether a file is still in use,
-/// - checking whether a keeper service (which runs keepers outside of their containers) has started,
+/// - checking whether a keeper service has started,
 /// - retrying to hide incomplete files.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
