@@ -43,9 +43,8 @@ pub fn objects_needing_checksum(model_dir: &Path, objects: &[Object]) -> Result<
 
     let model = ModelDir::open_existing(model_dir)?.shared_with_team();
     let records = match state_dir::read_unlocked(&model) {
-        // A team is a Unix group whose members share the model directory. A member's killed process may have left an
-        // empty state directory that the others cannot read. `ModelFiles::open` replaces such a directory later, and
-        // reports any other error.
+        // A team member's killed process may have left an empty state directory that the others cannot read.
+        // `ModelFiles::open` replaces such a directory later, and reports any other error.
         Err(_) if model.is_team() => Records::default(),
         records => records?,
     };

@@ -347,8 +347,7 @@ impl File {
         if let Err(source) = outcome {
             return Err(self.mark_lost(&mut disk, source));
         }
-        // The generation is a counter that changes whenever blocks are marked as not ready. If it changed during the
-        // sync, the file may have newer bytes that the sync did not cover.
+        // If the generation changed during the sync, the file may have newer bytes that the sync did not cover.
         if is_cancelled.load(Ordering::Relaxed) || generation != self.generation() {
             return Ok(());
         }

@@ -248,8 +248,7 @@ impl File {
         let _writing = self.blocks.lock_shared(block);
         let is_current = self.generation() == generation;
         if is_current && !self.blocks.ready.is_ready(block) {
-            // A part is a range of the block that was requested separately. If a part has written to this block, read
-            // the block back to check that it still has the expected bytes.
+            // If a part has written to this block, read the block back to check that it still has the expected bytes.
             if self.blocks.ready.slices(block).is_some() && self.read_crc64(block).ok() != Some(crc64) {
                 self.blocks.ready.clear_slices(block);
                 return false;

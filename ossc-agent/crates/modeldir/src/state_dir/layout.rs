@@ -61,7 +61,7 @@ pub(super) const SHARED_FILE_MODE: u32 = 0o644;
 ///
 /// Normally other users may then enter the directory. If the umask forbids that, the sticky bit is set instead.
 pub const FINISHED_BITS: u32 = libc::S_IXOTH | libc::S_ISVTX;
-/// Permissions of the lock file and the ready files when a team (a Unix group) maintains the model together.
+/// Permissions of the lock file and the ready files when a team maintains the model together.
 pub(super) const TEAM_FILE_MODE: Mode = Mode::from_bits_truncate(0o660);
 /// Permissions of a team's state directory and its subdirectories. The set-group-ID bit makes new entries inherit the
 /// group (inode(7)).
