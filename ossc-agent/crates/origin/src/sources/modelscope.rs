@@ -101,7 +101,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 ///
 /// - Before 1.38, it is `hub/models/ORG/NAME` in the cache. If `MODELSCOPE_CACHE` is set, `hub/` is omitted.
 /// - Later clients keep using such an old folder if it is not empty (`_find_legacy_repo_dir` of modelscope-hub).
-/// - Otherwise they use `models/ORG--NAME`, which has a subfolder (a snapshot) for each revision.
+/// - Otherwise they use `models/ORG--NAME`, which has a snapshot for each revision.
 fn folder(repository: &str, env: &dyn Variables, home: Option<&Path>) -> Option<PathBuf> {
     let configured_cache = env.get("MODELSCOPE_CACHE").map(|path| expand(path, env, home));
     let cache = configured_cache.clone().or_else(|| Some(home?.join(".cache/modelscope")))?;
