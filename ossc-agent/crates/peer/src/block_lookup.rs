@@ -176,9 +176,8 @@ impl PeerScheduler {
             self.files.set_available(at, node, false);
         }
 
-        // A straggler is a peer that reads the origin so slowly that its backups take over its blocks. But while the
-        // origin throttles requests, every peer is slow. No peer counts as a straggler then, because its backups would
-        // only add to the load on the origin.
+        // The backups of a straggler take over its blocks. But while the origin throttles requests, every peer is slow.
+        // No peer counts as a straggler then, because its backups would only add to the load on the origin.
         let is_backing_off = self.origin_limit.was_throttled_within(FALLBACK_TIMEOUT, now);
         let may_be_slow = *outcome == RequestOutcome::NotYet && !is_backing_off;
         let is_new_straggler = may_be_slow && self.stragglers.on_not_yet(node, bytes, lookup.began, now);
