@@ -16,8 +16,8 @@ pub struct HubCache {
     pub folder: PathBuf,
     /// Branch, tag or commit.
     pub revision: String,
-    /// Whether the folder directly holds the files of one revision, instead of a subfolder (a snapshot) for each
-    /// revision. ModelScope's client before 1.38 uses this layout, in `models/ORG/NAME`.
+    /// Whether the folder directly holds the files of one revision, instead of a snapshot for each revision.
+    /// ModelScope's client before 1.38 uses this layout, in `models/ORG/NAME`.
     pub is_flat: bool,
     /// Whether this process runs as root, but with the umask of the user who owns the cache, as under `run --sudo`. New
     /// files then get the right permissions without adjustment.
