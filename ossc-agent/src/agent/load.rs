@@ -39,8 +39,8 @@ use ossc_load::{IdleTimeouts, Load, LoadEvent};
 use ossc_status::{EvictRequest, ProgressReporter, Server, StatusCollector};
 use ossc_sys::privileges;
 
-/// The interval at which the ready files (the per-file records of downloaded blocks) are written. Between two writes,
-/// finished blocks are appended to a journal, so that a crash does not lose them.
+/// The interval at which the ready files are written. Between two writes, finished blocks are appended to a journal, so
+/// that a crash does not lose them.
 const PERSIST_EVERY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for blocks in flight. It is less than the 10 s that container runtimes wait before
 /// SIGKILL.
