@@ -61,10 +61,10 @@ pub enum Error {
          a model in memory, or move the files away", path.display()
     )]
     DirectoryNotEmpty { path: PathBuf },
-    /// The gate (the fanotify listener that blocks readers until their bytes have arrived) cannot be started.
+    /// The gate cannot be started.
     #[error(transparent)]
     Gate(#[from] ossc_gate::Error),
-    /// The keeper (the process that keeps readers blocked if the agent dies) cannot be started or reached.
+    /// The keeper cannot be started or reached.
     #[error(transparent)]
     Keeper(#[from] ossc_keeper::Error),
     /// The user's program cannot be started.
