@@ -1,8 +1,8 @@
 //! Finds all files of a GGUF model from the URL of one file.
 //!
-//! A large GGUF model is split into a *series* of files, from `NAME-00001-of-00015.gguf` to `NAME-00015-of-00015.gguf`.
-//! The user names only the first file, and llama.cpp opens the others in the same folder (`llama_split_path` in its
-//! `src/llama.cpp`). So ossc must download the whole series.
+//! A large GGUF model is split into a [series](ossc_origin::Series) of files, from `NAME-00001-of-00015.gguf` to
+//! `NAME-00015-of-00015.gguf`. The user names only the first file, and llama.cpp opens the others in the same folder
+//! (`llama_split_path` in its `src/llama.cpp`). So ossc must download the whole series.
 
 use crate::source_url;
 use ossc_origin::Series;

@@ -1,8 +1,8 @@
 //! Finds the URLs of object stores in the options of an inference engine's command.
 //!
-//! Besides its main model, a command may name *companions*, such as a LoRA adapter or a draft model for speculative
-//! decoding. ossc downloads a companion that is given by a URL, and passes the engine a local path instead. For
-//! example, `--lora-modules sql=s3://bucket/sql` becomes `--lora-modules sql=PATH`.
+//! Besides its main model, a command may name [companions](super::copies), such as a LoRA adapter or a draft model for
+//! speculative decoding. ossc downloads a companion that is given by a URL, and passes the engine a local path instead.
+//! For example, `--lora-modules sql=s3://bucket/sql` becomes `--lora-modules sql=PATH`.
 //!
 //! The path is not known yet at this point. So this module builds each rewritten word with a mark in place of the path.
 
