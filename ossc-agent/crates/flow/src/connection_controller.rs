@@ -19,7 +19,7 @@
 //!
 //! On a far path, the module `congestion` detects a full link or packet loss sooner than the probes do, so its advice
 //! takes precedence. It measures in [rounds](self::round). On a full link, it advises to shed connections. A shed
-//! connection may be *preempted*: it aborts its request at once.
+//! connection may be preempted, so that its request ends at once.
 //!
 //! The controller does no I/O and reads no clock. The test module `simulation` of `fetch` runs it over many paths.
 
