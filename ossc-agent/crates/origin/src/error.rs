@@ -1,8 +1,7 @@
 //! The errors of requests to a store, and whether a retry can help.
 //!
-//! A *store* is a server that has a model's files (*objects*), such as S3, Alibaba Cloud OSS or Hugging Face. Each
-//! store has its own error codes. The retry loops in `session` and in the crate `fetch` never look at these codes. They
-//! ask the methods of [`Error`] whether to retry, whether to slow down, and whether the object was replaced.
+//! Each store has its own error codes. The retry loops in `session` and in the crate `fetch` never look at these codes.
+//! They ask the methods of [`Error`] whether to retry, whether to slow down, and whether the object was replaced.
 //!
 //! Each message says what failed, on which object and why. For common error codes, the message also says what to do.
 

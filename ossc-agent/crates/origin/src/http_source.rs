@@ -1,8 +1,8 @@
 //! The trait for sources that speak HTTP: buckets, model hubs and container registries.
 //!
-//! ossc downloads a model's files (*objects*) with ranged GET requests, whatever the source is. But sources differ in
-//! how they list objects, where they serve them, and which checksums (*digests*) they provide. This trait hides these
-//! differences.
+//! ossc downloads a model's [objects](ossc_base::Object) with ranged GET requests, whatever the source is. But sources
+//! differ in how they list objects, where they serve them, and which [digests](ossc_base::Digest) they provide. This
+//! trait hides these differences.
 //!
 //! The module `source` lists objects through the trait, and the module `connection` asks it how to send each GET. The
 //! implementations are in the module `sources`.
@@ -129,7 +129,7 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         (crc64_xz(header), true)
     }
 
-    /// If the object is part of a larger download (a registry's *blob*), returns its offset in the blob and the size of
+    /// If the object is part of a larger download (a registry's blob), returns its offset in the blob and the size of
     /// the blob.
     fn in_blob(&self, _: &Object) -> Option<(u64, u64)> {
         None

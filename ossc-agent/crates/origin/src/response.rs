@@ -1,6 +1,6 @@
 //! Parses and validates the head of a response that carries object data.
 //!
-//! Before a download, the source is *listed*, which gives the size and the ETag of each object. A response is used only
+//! Before a download, the source is listed, which gives the size and the ETag of each object. A response is used only
 //! if it agrees with that listing, and if its body is known to hold the requested range. Otherwise a file could be
 //! corrupted silently. For example, a server that ignores `Range` sends the whole object, and the object's first bytes
 //! would be written at the offset of the range.
@@ -161,7 +161,7 @@ impl ResponseHead {
         self.transfer_encoding.as_deref() == Some("chunked")
     }
 
-    /// Whether the body is exactly `range` of a *xorb*, which is an object in Xet, Hugging Face's storage system.
+    /// Whether the body is exactly `range` of a xorb of Xet.
     ///
     /// `Content-Range` is optional, because Xet's own test server does not send it.
     pub(super) fn is_xorb_range(&self, range: ByteRange) -> bool {

@@ -4,8 +4,7 @@
 //! `AuthRecovery` tries to remove the cause: it corrects a wrong clock or a wrong region, and renews rejected
 //! credentials. The requests for object data (module `connection`) use `AuthRecovery` too.
 //!
-//! A *hub* is a model registry such as Hugging Face. A hub may redirect the request for a file to another server, which
-//! is called the hub's *storage*.
+//! A hub may redirect the request for a file to its [storage](crate::route).
 
 use std::fmt::Debug;
 use std::io;

@@ -1,8 +1,7 @@
 //! Requests a range of a Hugging Face file, either uncompressed or from Xet.
 //!
-//! The *hub* (Hugging Face's server) offers two ways to download a file. *Plain HTTP* is the ordinary download address,
-//! which serves any range uncompressed. *Xet* is the hub's storage system. Xet stores a file as a series of *terms*.
-//! Each term is a run of possibly compressed chunks within a larger storage object, called a *xorb*.
+//! The hub offers two ways to download a file. Plain HTTP serves any range uncompressed, and [Xet](crate::xet) serves
+//! the file as a series of terms.
 //!
 //! A compressed term saves bytes on the network, but can only be read from its start. So plain HTTP is the default, and
 //! Xet is used in two cases: the caller accepts a term, or the hub refuses plain HTTP for the file.

@@ -1,9 +1,9 @@
 //! Lists a directory that serves as the source of a model.
 //!
-//! A model may come from a folder such as `/mnt/nfs/qwen`, usually on a network file system (a *share*). The rest of
-//! ossc expects a bucket of *objects*, so this module presents the folder as a bucket. Here, the bucket would be
-//! `/mnt/nfs`, the prefix `qwen`, and a file's key `qwen/config.json`. A file has no ETag that identifies its version,
-//! so a substitute is built from its size and timestamps.
+//! A model may come from a folder such as `/mnt/nfs/qwen`, usually on a share. The rest of ossc expects a bucket of
+//! objects, so this module presents the folder as a bucket. Here, the bucket would be `/mnt/nfs`, the prefix `qwen`,
+//! and a file's key `qwen/config.json`. A file has no ETag that identifies its version, so a substitute is built from
+//! its size and timestamps.
 //!
 //! Symbolic links are followed. Some entries cannot be objects, such as FIFOs and broken links. Such an entry is an
 //! error only if the user's include and exclude patterns select it.

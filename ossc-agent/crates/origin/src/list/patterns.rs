@@ -80,9 +80,7 @@ pub(crate) struct ObjectFilter {
     exclude: GlobList,
     /// Whether a name must match an include pattern in order to be included.
     pub(crate) is_allowlist: bool,
-    /// The text with which all names begin, if the model is a series. Otherwise empty.
-    ///
-    /// A *series* is a model that is split into several files, and that the user names by the URL of one file.
+    /// The text with which all names begin, if the model is a [series](crate::Series). Otherwise empty.
     pub(crate) name_start: String,
 }
 

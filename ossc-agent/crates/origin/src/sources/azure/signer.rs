@@ -1,9 +1,8 @@
 //! Authorizes requests to Azure with a token, a shared access signature, or an account key.
 //!
-//! A shared access signature (SAS) is a query string that grants access. If the credentials are an account key, the
-//! client uses that key to sign its own short-lived SAS for reading the container. The client does not use Azure's
-//! Shared Key scheme, because that scheme signs the `Range` header, so each range would need a new signature. One SAS
-//! is valid for all ranges of a blob.
+//! If the credentials are an account key, the client uses that key to sign its own short-lived SAS for reading the
+//! container. The client does not use Azure's Shared Key scheme, because that scheme signs the `Range` header, so each
+//! range would need a new signature. One SAS is valid for all ranges of a blob.
 //!
 //! Protocol: learn.microsoft.com "Create a service SAS", and `_shared_access_signature.py` of the Python SDK.
 

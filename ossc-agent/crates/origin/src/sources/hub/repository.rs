@@ -1,8 +1,7 @@
 //! Sends requests about a repository on a model hub or in a container registry.
 //!
-//! A hub, such as Hugging Face or ModelScope, serves a model as a repository of files. Each hub and registry has its
-//! own API, but they share the steps in this file: send the user's token, follow redirects, and select the model's
-//! files from the list of all files.
+//! A hub serves a model as a repository of files. Each hub and registry has its own API, but they share the steps in
+//! this file: send the user's token, follow redirects, and select the model's files from the list of all files.
 
 use std::time::SystemTime;
 

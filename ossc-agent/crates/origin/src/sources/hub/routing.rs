@@ -1,12 +1,12 @@
 //! Finds the address from which each file of a model hub is downloaded.
 //!
-//! A hub, such as Hugging Face, redirects the request for a large file to another server, the hub's *storage*. The
-//! address there is presigned: it needs no token, but is valid only for a limited time. The first connection that needs
-//! the file asks the hub for the address, and all connections then use the same address, which is the file's [`Route`].
-//! The user's token is sent only to the hub, and never to the storage.
+//! A hub redirects the request for a large file to its storage. The address there is presigned: it needs no token, but
+//! is valid only for a limited time. The first connection that needs the file asks the hub for the address, and all
+//! connections then use the same address, which is the file's [`Route`]. The user's token is sent only to the hub, and
+//! never to the storage.
 //!
 //! Before the download, the hub has listed the model's files with their sizes and hashes. A branch may move on after
-//! that *listing*. So this module also checks that each file is still the listed version.
+//! that listing. So this module also checks that each file is still the listed version.
 
 use std::io;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ impl Repository {
     /// Reads a small file, and compares its contents with the SHA-256 in the listing.
     ///
     /// The comparison detects that the branch has moved to another commit since the listing. If the contents match, the
-    /// ETag of the response is recorded (*pinned*), and all later responses must have the same ETag.
+    /// ETag of the response is pinned, and all later responses must have the same ETag.
     ///
     /// This function does nothing if requests name a commit rather than a branch, because the file then cannot change.
     async fn pin_contents(&self, url: &str, object: &Object, route: &Route) -> Result<()> {

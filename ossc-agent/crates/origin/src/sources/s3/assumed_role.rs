@@ -1,7 +1,7 @@
 //! Exchanges the keys of one AWS identity for the temporary keys of a role.
 //!
-//! AWS calls this *assuming* the role. A profile in the user's AWS configuration names the role in `role_arn`. In
-//! `source_profile`, it names a second profile, whose keys sign the request to the Security Token Service (STS).
+//! A profile in the user's AWS configuration names the role to assume in `role_arn`. In `source_profile`, it names a
+//! second profile, whose keys sign the request to the Security Token Service (STS).
 //!
 //! Like the `aws` command, ossc sends the request as a POST with a form, because MinIO's STS accepts nothing else. The
 //! protocol is described on docs.aws.amazon.com, page `AssumeRole`.

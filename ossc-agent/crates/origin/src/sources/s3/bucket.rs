@@ -1,7 +1,7 @@
 //! Reads a model from a bucket of Amazon S3 or a compatible store.
 //!
 //! The code for HTTP requests is shared with other kinds of stores. This file adds what is special about S3: how to
-//! sign a request, how to find the bucket's region, and how to get an object's checksum (*digest*).
+//! sign a request, how to find the bucket's region, and how to get an object's digest.
 //!
 //! Stores report checksums in one of two ways. Some send a CRC-64/XZ with every response. The others follow S3: they
 //! send a checksum only on request, and it is usable only in a response about the whole object. The second kind has
