@@ -219,9 +219,8 @@ fn write_peers(out: &mut String, peers: &PeerSharing) -> fmt::Result {
         )?;
     }
 
-    // Peers are other nodes that load the same model. Each block has an owner, the node that reads the block from the
-    // store for all nodes. If the owner fails, another node reads the block in its place. A peer that has sent corrupt
-    // blocks is in quarantine, and no more blocks are taken from it.
+    // The owner of a block reads it from the store for all peers. If the owner fails, another node reads the block in
+    // its place. A peer that has sent corrupt blocks is in quarantine, and no more blocks are taken from it.
     writeln!(
         out,
         "{members} peers, {quarantined} in quarantine; read from the store as owner {}, in place of owners {}, for other \
