@@ -1,7 +1,7 @@
 //! Exports the loading of a model as an OpenTelemetry trace.
 //!
 //! The root span covers the whole load. Its children are the steps of the load, the files, and a sample of the requests
-//! to the store that the model comes from.
+//! to the store.
 //!
 //! A dedicated thread sends the spans in batches to the OpenTelemetry collector that the user has configured (OTLP,
 //! protobuf over HTTP). If the collector does not accept a batch, the spans of that batch are dropped, and the load
