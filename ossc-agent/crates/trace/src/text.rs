@@ -124,8 +124,7 @@ fn write_totals(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
         format_percent(touched, size),
     )?;
 
-    // A stall is a call that was blocked by a *gate*: a fanotify listener, such as the one with which ossc makes a
-    // reader wait for bytes that are still being downloaded.
+    // A stall is a call that was blocked by a fanotify listener, such as ossc's gate.
     let stalls = sum(|file| file.stalls);
     let stalled_ns = sum(|file| file.stalled_ns);
     if stalls > 0 {

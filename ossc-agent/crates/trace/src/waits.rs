@@ -1,7 +1,7 @@
 //! Finds the file and the tensor for which a thread waited.
 //!
 //! A trace of a program's startup lists the longest waits for the model. The kernel reports two separate streams of
-//! events: the *steps* of each thread, such as beginning to wait, and its *accesses* to files, such as reads and page
+//! events: the steps of each thread, such as beginning to wait, and its accesses to files, such as reads and page
 //! faults. This module matches the two streams.
 //!
 //! Usually a thread waits for the bytes that it has just accessed, so a wait is attributed to the thread's last access.
@@ -33,7 +33,7 @@ enum Place {
     /// A file, and the offset that was accessed. The offset is `None` if the wait was for the file as a whole.
     File(FileId, Option<u64>),
     /// A lock file, identified by the name of its blob. The client of a model hub such as Hugging Face stores each
-    /// file's content as a *blob*, and waits at the lock file while another process downloads that blob.
+    /// file's content as a blob, and waits at the lock file while another process downloads that blob.
     Lock(PathBuf),
 }
 
