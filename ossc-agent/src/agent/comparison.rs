@@ -1,7 +1,7 @@
 //! Checks by checksum whether files that other programs wrote equal the model's files.
 //!
 //! The agent may find a file in the model directory that it did not write, or that has changed since. Such a file is
-//! *unproven* until it is compared with its [object](ossc_base::Object).
+//! unproven until it is compared with its [object](ossc_base::Object).
 //!
 //! A thread compares these files while the model is already visible. A process that reads an unproven file is blocked
 //! until that file is compared, so files with blocked readers come first.

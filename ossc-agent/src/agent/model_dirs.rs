@@ -54,8 +54,8 @@ pub fn hide_incomplete(model_dir: &Path) -> Result<HideOutcome, Error> {
         return Ok(HideOutcome::NotFound);
     }
 
-    // A killed agent may have left a kernel lock: eBPF programs that fail all accesses to the incomplete files. Exempt
-    // this process from that lock.
+    // A killed agent may have left a kernel lock, which fails all accesses to the incomplete files. Exempt this process
+    // from that lock.
     kernel_lock::exempt(model_dir);
     // `take_over` is called only to find out whether there is a keeper. A keeper whose agent has exited passes its
     // descriptors to this process. Closing them here does no harm, because the keeper remains responsible for the

@@ -1,7 +1,7 @@
 //! Opens, rotates and flushes the audit log and the trace of a process.
 //!
-//! The audit log records the requests to the store that has the model. The trace consists of spans that are sent to an
-//! OpenTelemetry collector.
+//! The audit log records the requests to the store. The trace consists of spans that are sent to an OpenTelemetry
+//! collector.
 //!
 //! The agent reopens its log files on SIGHUP, so that they can be rotated. It installs the handler as soon as it
 //! starts, because the signal's default action would kill the process. Independently, the module `load` forwards
