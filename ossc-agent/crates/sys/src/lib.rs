@@ -15,6 +15,7 @@ pub mod file;
 pub mod file_tree;
 pub mod file_views;
 pub mod gpus;
+pub mod in_use;
 pub mod interfaces;
 pub mod io_priority;
 pub mod kernel_lock;

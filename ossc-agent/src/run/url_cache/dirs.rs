@@ -26,7 +26,6 @@
 use std::cmp::Reverse;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
-use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -42,7 +41,7 @@ use ossc_modeldir::{STATE_DIR, UsageLock, has_user_files, listed_version, record
 use ossc_sys::file::ignore_missing;
 use ossc_sys::file::modes::create_dirs;
 use ossc_sys::file_tree::FileTree;
-use ossc_sys::lease::is_open_elsewhere;
+use ossc_sys::in_use::is_any_open;
 use ossc_sys::procfs;
 
 /// The mode of each new folder.
@@ -321,20 +320,14 @@ impl VersionDir {
     }
 
     /// Whether a program has a file open or mapped, such as one that was given the path that `download --cache` prints.
-    ///
-    /// A file with several names does not count, because its reader may be using another version.
     fn has_open_file(&self) -> bool {
         // Opening a file of an unfinished load may block.
         if is_unfinished(&self.path) {
             return false;
         }
 
-        let is_open = |object: &Object| {
-            let path = self.path.join(&object.name);
-            let has_one_name = path.symlink_metadata().is_ok_and(|file| file.is_file() && file.nlink() == 1);
-            has_one_name && File::open(path).and_then(|file| is_open_elsewhere(file.as_fd())).unwrap_or(false)
-        };
-        recorded_objects(&self.path).unwrap_or_default().iter().any(is_open)
+        let objects = recorded_objects(&self.path).unwrap_or_default();
+        is_any_open(objects.iter().map(|object| self.path.join(&object.name)))
     }
 
     /// Removes the version, and the directory unless it has files of the user. The caller holds the lock of the URL.

@@ -268,14 +268,6 @@ impl Cell {
         has_twin.then_some(Self { user: User::Ordinary, ..self })
     }
 
-    /// Whether ossc cannot see that the program uses its version. It has not started the program, whose files are
-    /// root's, or hard links that another choice of files has, too (docs/reference/cache.md).
-    pub(super) fn has_unseen_program(self) -> bool {
-        self.entrance == Entrance::DownloadCache
-            && self.is_in_url_cache()
-            && matches!(self.history, History::OtherEntrance | History::Image)
-    }
-
     /// The cell of a start that follows an upload. Its program may read a complete model, which an agent without probes
     /// does not see. With `--expire-time`, the agent of `run` would then wait for a first reader.
     pub(super) fn after_upload(self) -> Self {

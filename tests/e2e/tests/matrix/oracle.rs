@@ -230,7 +230,7 @@ impl<'a> Oracle<'a> {
         );
 
         let is_in_use = entry["in_use"] == true;
-        ensure!(is_in_use || cell.has_unseen_program(), "cache ls has the program's model as unused");
+        ensure!(is_in_use, "cache ls has the program's model as unused");
         Ok(())
     }
 

@@ -3,15 +3,13 @@
 //! A program must see one version for as long as it runs. One that ossc has started holds a [`VersionLock`], also before
 //! it has opened a file. Any other program counts while it has one of the files open or mapped.
 
-use std::fs::File;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use super::Comparison;
 use crate::error::{Error, Result};
 use ossc_modeldir::{ModelFiles, UsageLock, VersionLock, is_documentation};
 use ossc_spec::LoadSpec;
-use ossc_sys::lease;
+use ossc_sys::in_use::is_any_open;
 
 /// Fails if a program uses a file that the load would replace or remove.
 pub(super) fn check_before_load(spec: &LoadSpec, comparison: &Comparison) -> Result<()> {
@@ -30,7 +28,7 @@ pub(super) fn check_before_load(spec: &LoadSpec, comparison: &Comparison) -> Res
     };
     // Another process of ossc has the files open itself, and may block whoever opens them.
     let has_open_file =
-        || !UsageLock::is_held(model_dir) && replaced.iter().any(|name| is_open(&model_dir.join(name)));
+        || !UsageLock::is_held(model_dir) && is_any_open(replaced.iter().map(|name| model_dir.join(name)));
 
     if is_locked || has_open_file() { Err(refusal(spec, model_dir)) } else { Ok(()) }
 }
@@ -53,11 +51,6 @@ pub(super) fn check_before_switch(spec: &LoadSpec, model: &ModelFiles) -> Result
 /// Whether the programs of the directory are protected from this load. A pinned version is the one that they use.
 fn is_protected(spec: &LoadSpec) -> bool {
     !spec.force_update && spec.version.is_none()
-}
-
-fn is_open(path: &Path) -> bool {
-    let is_file = path.symlink_metadata().is_ok_and(|file| file.is_file());
-    is_file && File::open(path).and_then(|file| lease::is_open_elsewhere(file.as_fd())).unwrap_or(false)
 }
 
 fn refusal(spec: &LoadSpec, model_dir: &Path) -> Error {

@@ -101,9 +101,8 @@ fn expected_beside(cell: Cell) -> Expected {
 
 /// Fails unless the worker of this start reads version one, and ends the start.
 fn check_worker(oracle: &Oracle<'_>, mut start: Start<'_>) -> anyhow::Result<()> {
-    // The source no longer has the bytes of a file that has expired, and an update removes a version that seems
-    // unused. Even then, the worker gets no file of version two.
-    let may_fail = start.cell.history == History::ExpiredFile || start.cell.has_unseen_program();
+    // The source no longer has the bytes of a file that has expired. Even then, the worker gets no file of version two.
+    let may_fail = start.cell.history == History::ExpiredFile;
     let expected =
         if may_fail { Expected::ModelOrError(Version::One) } else { Expected::Model(Version::One) };
 
