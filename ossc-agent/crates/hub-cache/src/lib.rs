@@ -18,6 +18,7 @@
 //! creates for a listing.
 
 mod blob_locks;
+mod broken_links;
 mod choice;
 mod contents;
 mod error;

@@ -11,10 +11,9 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use nix::errno::Errno;
-
+use super::broken_links::leads_to_file;
 use super::folder::{Existing, Folder};
-use super::paths::{self, BLOBS, LOADED, SNAPSHOTS, cached_commit, change};
+use super::paths::{self, BLOBS, LOADED, cached_commit, change};
 use super::tree;
 use crate::error::Result;
 use ossc_base::Object;
@@ -29,28 +28,6 @@ pub(super) fn remove_broken_links(folder: &Folder) -> io::Result<()> {
         is_broken && (target.starts_with(HubCache::MODEL_DIR) || target.starts_with(BLOBS))
     });
     shown.and(removed)
-}
-
-/// Whether the snapshot of a commit has a link that leads to no file.
-pub(super) fn has_broken_link(folder: &Folder, commit: &str) -> bool {
-    let Ok(snapshot) = folder.find(&Path::new(SNAPSHOTS).join(commit)) else { return false };
-
-    let mut is_found = false;
-    let walked = snapshot.walk(Path::new(""), &mut |parent, name, _| {
-        is_found |= !leads_to_file(&parent.path_of(name));
-        Ok(())
-    });
-    walked.is_ok() && is_found
-}
-
-/// Whether a path leads to a file, or to the placeholder of a file that is still being loaded.
-fn leads_to_file(path: &Path) -> bool {
-    match path.metadata() {
-        Ok(_) => true,
-        // Some placeholders are links that lead to themselves. Release 0.6 creates such links, and so does the keeper.
-        Err(error) if error.raw_os_error() == Some(Errno::ELOOP as i32) => true,
-        Err(_) => ossc_modeldir::leads_to_placeholder(path),
-    }
 }
 
 /// Removes the symbolic links that `is_unwanted` selects.

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::broken_links::has_broken_link;
 use super::folder::{Folder, rename_to_new};
-use super::links;
 use ossc_base::{Algorithm, Object};
 use ossc_spec::is_commit;
 
@@ -79,7 +79,7 @@ impl Entry {
 /// Gives the spare tree to the client if its snapshot has a broken link. Call this before such links are removed.
 pub(super) fn show_if_partial(folder: &Folder) -> io::Result<()> {
     let Some(commit) = commit_of_own(folder, SPARE.as_ref()) else { return Ok(()) };
-    if !links::has_broken_link(folder, &commit) {
+    if !has_broken_link(folder, &commit) {
         return Ok(());
     }
 

@@ -1,4 +1,4 @@
-//! Tests that a private model stays private: new entries follow the umask, and a mode that the user has set stays.
+//! Tests that a private model stays private. New entries follow the umask, and a mode that the user has set stays.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};

@@ -1,5 +1,6 @@
-//! Tests how an agent reports the eBPF lock that stops readers of unguarded incomplete files, and that loads work without
-//! it. The folder `kernel` checks what the lock does.
+//! Tests how an agent reports the kernel lock, and that loads work without it.
+//!
+//! The folder `kernel` checks what the lock does.
 
 use std::path::Path;
 use std::process::Command;

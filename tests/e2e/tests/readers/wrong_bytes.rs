@@ -1,4 +1,4 @@
-//! Tests that a process does not go on with bytes whose checksum has failed, and that other processes do.
+//! Tests that only the readers of wrong bytes are ended when a checksum fails.
 
 use anyhow::ensure;
 use e2e::agent::{ALL_COMPLETE, FILES_VISIBLE, READER_HELD, exit};

@@ -1,4 +1,4 @@
-//! Tests that no name leads to zeros after a power loss, on a machine with systemd-tmpfiles and without ossc.
+//! Tests that no name leads to zeros after a power loss. The machine has systemd-tmpfiles, but no package of ossc.
 
 use std::fs::{self, File};
 use std::path::PathBuf;

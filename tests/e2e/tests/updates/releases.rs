@@ -1,4 +1,4 @@
-//! Tests that what each release has stored opens, with the right bytes and without a fetch.
+//! Tests that what each release has stored opens whole, without a fetch.
 //!
 //! `releases/stored.md` has two sessions for each case. A release has run the first one, and today's program runs the
 //! second one on what that has left. Records name inodes and birth times, which no archive keeps, so each release has a

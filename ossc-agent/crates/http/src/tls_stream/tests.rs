@@ -1,4 +1,4 @@
-//! Tests of the TLS stream, with the client's real configuration and a server on a thread.
+//! Tests of the TLS stream. They use the client's real configuration, and a server on a thread.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream as BlockingSocket};

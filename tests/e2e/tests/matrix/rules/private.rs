@@ -1,4 +1,4 @@
-//! Rule 5: a stranger can read nothing of a cell, and no output has a secret.
+//! Checks rule 5. A stranger can read nothing of a cell, and no output has a secret.
 //!
 //! The stranger is a user who is in none of the cell's groups, and knows each name. Each file is really tried, because
 //! the modes do not show what an ACL allows.
