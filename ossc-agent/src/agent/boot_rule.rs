@@ -9,7 +9,6 @@
 //! their names to others removes the rule.
 
 use std::collections::{BTreeMap, HashSet};
-use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::ffi::OsStrExt;
@@ -77,16 +76,16 @@ impl BootRule {
             return delete(&rule);
         }
 
-        // `r!` removes a file, but only at boot. The last line removes the rule itself.
-        let mut text = "# Written by ossc-agent: a power loss would leave zeros in these files.\n".to_owned();
+        // The last line removes the rule itself.
+        let mut text = b"# Written by ossc-agent: a power loss would leave zeros in these files.\n".to_vec();
         let paths = listed.values().map(|file| self.model_dir.join(file.name()));
         for path in paths.chain([rule.clone()]) {
-            writeln!(text, "r! \"{}\"", escape(&path)).map_err(io::Error::other)?;
+            text.extend(removal_of(&path));
         }
 
         ossc_sys::file::replace(&rule, |new| {
             let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(new)?;
-            file.write_all(text.as_bytes())?;
+            file.write_all(&text)?;
             file.sync_all()
         })?;
         fs::File::open(RULES)?.sync_all()
@@ -132,17 +131,23 @@ fn rule_path(model_dir: &Path) -> PathBuf {
     Path::new(RULES).join(format!("ossc-{id}.conf"))
 }
 
-/// Writes a path so that it matches only itself. systemd-tmpfiles resolves C escapes, then specifiers, then wildcards.
-fn escape(path: &Path) -> String {
-    let escape_byte = |byte: &u8| match *byte {
-        b'%' => "%%".to_owned(),
-        b'"' => r#"\""#.to_owned(),
-        b'\\' => r"\\\\".to_owned(),
-        b'*' | b'?' | b'[' | b']' | b'{' | b'}' => format!(r"\\{}", char::from(*byte)),
-        b' '..=b'~' => char::from(*byte).to_string(),
-        _ => format!(r"\x{byte:02x}"),
-    };
-    path.as_os_str().as_bytes().iter().map(escape_byte).collect()
+/// The line that removes one file, and only at boot.
+///
+/// systemd-tmpfiles resolves backslashes, then specifiers, then wildcards. Only its later versions know `\xNN`.
+fn removal_of(path: &Path) -> Vec<u8> {
+    let mut line = b"r! \"".to_vec();
+    for &byte in path.as_os_str().as_bytes() {
+        match byte {
+            b'%' => line.extend(b"%%"),
+            b'"' => line.extend(br#"\""#),
+            b'\\' => line.extend(br"\\\\"),
+            b'*' | b'?' | b'[' | b']' | b'{' | b'}' => line.extend([b'\\', b'\\', byte]),
+            _ if byte.is_ascii_control() => line.extend(b"[[:cntrl:]]"),
+            _ => line.push(byte),
+        }
+    }
+    line.extend(b"\"\n");
+    line
 }
 
 fn log_failure(result: io::Result<()>, model_dir: &Path) {
@@ -172,7 +177,7 @@ mod tests {
         for name in listed.iter().chain(&others) {
             fs::write(folder.path().join(name), "").unwrap();
         }
-        let lines = listed.map(|name| format!("r! \"{}\"\n", escape(&folder.path().join(name))));
+        let lines = listed.map(|name| removal_of(&folder.path().join(name)));
         let rule = tempfile::NamedTempFile::new().unwrap();
         fs::write(&rule, lines.concat()).unwrap();
 
