@@ -93,6 +93,8 @@ fn expected_beside(cell: Cell) -> Expected {
         Entrance::Connector => Expected::Model(Version::One),
         Entrance::Volume if cell.has_copy_dir() => Expected::Model(Version::One),
         _ if cell.has_model_dir() => Expected::Error,
+        // The first start has the hub's folder in memory, so the client of the second one downloads to the full disk.
+        Entrance::RunHub if cell.place == Place::MemoryWithoutRoom => Expected::ModelOrError(Version::Two),
         // Both starts name the same `--copy-dir`.
         _ if cell.has_copy_dir() => Expected::ModelOrError(Version::Two),
         _ => Expected::Model(Version::Two),
