@@ -509,7 +509,7 @@ fn a_start_replaces_no_file_that_a_program_uses() -> anyhow::Result<()> {
     expect_refusal(&site)?;
     drop(shard);
 
-    site.download().run()?.expect_status(exit::OK)?;
+    site.node.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     site.expect(&new)
 }
 
