@@ -70,7 +70,7 @@ const GROUPS: [Group; 8] = [
     Group {
         heading: "Peers",
         shown: "peers_listen peers_seeds peers_psk_file",
-        hidden: "peers_ca peers_cert peers_key insecure peers_discovery peers_advertise peers_cluster peers_node peers_zone \
+        hidden: "peers_ca peers_cert peers_key insecure peers_advertise peers_cluster peers_node peers_zone \
                  peers_gbps peers_serve_rate peers_serve_slots peers_linger_sec peers_manifest peers_manifest_key",
     },
 ];

@@ -62,9 +62,8 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     // INFO.
     let shown = [agent::RUN_TARGET, "ossc_status::progress"].map(|target| (target, Level::INFO));
     // Hide warnings that need no action. The load works without its eBPF programs, and `doctor` reports why they are
-    // missing. `chitchat`, the library that discovers peers, warns if it cannot resolve the host name of the first
-    // node. But that node may simply start later than the others.
-    let hidden = ["ossc_bpf", "ossc_agent::agent::observe", "chitchat"].map(|target| (target, Level::ERROR));
+    // missing.
+    let hidden = ["ossc_bpf", "ossc_agent::agent::observe"].map(|target| (target, Level::ERROR));
     // Hide the retries of a listing. If they all fail, the line that says how the program starts names the cause.
     let is_retry = |metadata: &Metadata<'_>| {
         metadata.target() == "ossc_origin::session" && metadata.fields().field("error").is_some()

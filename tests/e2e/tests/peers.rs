@@ -69,9 +69,9 @@ fn check_sent(cluster: &Cluster, percent: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a node that has small blocks and a fixed list of peers.
-fn agent_with_list(cluster: &Cluster, node: u8) -> anyhow::Result<Agent> {
-    let start = cluster.agent(node).option("--block-size", "2M").option("--peers-discovery", "list");
+/// Starts a node that has small blocks.
+fn agent_with_small_blocks(cluster: &Cluster, node: u8) -> anyhow::Result<Agent> {
+    let start = cluster.agent(node).option("--block-size", "2M");
     start.option("--log-level", "debug").spawn()
 }
 
@@ -412,8 +412,7 @@ fn nodes_that_know_one_other_find_all_slow() -> anyhow::Result<()> {
     // All nodes know the first one, which knows no other node.
     let seed = cluster.address(0).to_string();
     load_everywhere(&cluster, |node| {
-        let start = cluster.agent(node).env("OSSC_PEERS", if node == 0 { "" } else { &seed });
-        start.option("--peers-discovery", "gossip")
+        cluster.agent(node).env("OSSC_PEERS", if node == 0 { "" } else { &seed })
     })?;
     // The first node starts its load alone, before the others have discovered it.
     check_sent(&cluster, 150)
@@ -424,7 +423,7 @@ fn load_beside_malicious_peer(attack: Attack, percent: u64) -> anyhow::Result<()
     repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
         let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), attack)?;
-        let agent = agent_with_list(&cluster, 0)?;
+        let agent = agent_with_small_blocks(&cluster, 0)?;
         agent.wait_for(ALL_COMPLETE)?;
         let ended = agent.terminate()?;
         ended.expect_status(exit::OK)?;
@@ -449,12 +448,12 @@ fn forged_peer_blocks_are_detected_and_refetched() -> anyhow::Result<()> {
 fn a_reader_does_not_wait_for_a_peer_that_does_not_answer_slow() -> anyhow::Result<()> {
     repeat_after_stalls(|| {
         let cluster = Cluster::new(3, origin_config(), shards(2, 64 * MIB))?;
-        let first = agent_with_list(&cluster, 0)?;
+        let first = agent_with_small_blocks(&cluster, 0)?;
         first.wait_for(ALL_COMPLETE)?;
         // A store that is faster than the peers would get the blocks instead.
         cluster.origin().server().set_rate(1_000_000);
         let silent = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::NoReply)?;
-        let second = agent_with_list(&cluster, 2)?;
+        let second = agent_with_small_blocks(&cluster, 2)?;
         second.wait_for(FILES_VISIBLE)?;
         cluster.verify_files(2)?;
         second.wait_for(ALL_COMPLETE)?;
@@ -474,7 +473,7 @@ fn trickling_peer_does_not_delay_a_load_slow() -> anyhow::Result<()> {
     repeat_after_stalls(|| {
         let cluster = Cluster::new(2, origin_config(), shards(2, 64 * MIB))?;
         let evil = MaliciousPeer::start(cluster.address(1), cluster.address(0), Attack::SlowTrickle)?;
-        let agent = agent_with_list(&cluster, 0)?;
+        let agent = agent_with_small_blocks(&cluster, 0)?;
         agent.wait_for(ALL_COMPLETE)?;
         let ended = agent.terminate()?;
         ended.expect_status(exit::OK)?;

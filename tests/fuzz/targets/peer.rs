@@ -1,5 +1,5 @@
-//! Fuzz targets for the parsers of data from peers. They cover heads, `have` replies, checksums, gossip
-//! and manifests. Even an authenticated peer may run another version, or lie.
+//! Fuzz targets for the parsers of data from peers. They cover heads, `have` replies, checksums and
+//! manifests. Even an authenticated peer may run another version, or lie.
 
 use std::time::{Instant, SystemTime};
 
@@ -8,7 +8,7 @@ use super::id::ObjectId;
 use super::manifest::Manifest;
 use super::protocol::{self, RequestKind, words_for};
 use super::scheduler::PeerScheduler;
-use super::{Name, manifest, membership, smart_ban};
+use super::{Name, manifest, smart_ban};
 use ossc_base::{BlockSize, ETag, Layout, Object};
 
 type Target = fn(&[u8]);
@@ -66,7 +66,6 @@ fn message(bytes: &[u8]) {
             assert_eq!(name.as_str(), text);
         }
     }
-    membership::gossip::parse(bytes);
 }
 
 fn request(bytes: &[u8], scheduler: &mut PeerScheduler, now: Instant) {
@@ -83,7 +82,6 @@ fn request(bytes: &[u8], scheduler: &mut PeerScheduler, now: Instant) {
             scheduler.decide(&block_request, |_| false, 0, now);
             scheduler.decide(&block_request, |_| true, u32::MAX, now);
         }
-        RequestKind::Gossip(length, _) => assert!(length <= protocol::MAX_BODY),
         RequestKind::Have(_) | RequestKind::Digests(_) | RequestKind::Order | RequestKind::OtherVersion => {}
     }
 }

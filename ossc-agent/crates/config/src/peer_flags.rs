@@ -30,11 +30,6 @@ pub struct PeerFlags {
     #[serde(deserialize_with = "seeds")]
     pub seeds: Vec<String>,
 
-    /// How other nodes are found [JSON: peers.discovery] [default: gossip]
-    #[arg(long, value_name = "HOW")]
-    #[serde(rename = "discovery")]
-    pub peers_discovery: Option<Discovery>,
-
     /// Address at which other nodes reach this one, if it differs from --peers-listen; IP alone means the port on
     /// which it listens [JSON: peers.advertise]
     #[arg(long, value_name = "IP:PORT")]
@@ -118,16 +113,3 @@ pub struct PeerFlags {
     pub insecure: bool,
 }
 }
-
-/// How other nodes are found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Discovery {
-    /// The seeds report further nodes.
-    Gossip,
-    /// The seeds are the complete list.
-    List,
-}
-
-// Lets ossc pass this setting to its helper processes.
-crate::portable::by_serde!(Discovery);

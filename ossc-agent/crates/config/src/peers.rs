@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use super::peer_flags::{Discovery, PeerFlags};
+use super::peer_flags::PeerFlags;
 use super::{Environment, Error, Flags};
 use ossc_base::{Nic, env_vars};
 use ossc_origin::Secret;
@@ -82,8 +82,6 @@ pub(super) fn resolve(
         // Without `--peers-listen`, the node detects its own address.
         is_automatic: settings.peers_listen.is_none(),
         seeds,
-        // With gossip, the nodes tell each other of further peers. Otherwise the seeds are the only peers.
-        gossip: settings.peers_discovery != Some(Discovery::List),
         advertise: settings.peers_advertise.as_deref().map(advertise).transpose()?,
         cluster,
         node: optional_name(env_vars::OSSC_PEERS_NODE, settings.peers_node.as_deref())?,

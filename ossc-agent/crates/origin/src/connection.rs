@@ -689,7 +689,7 @@ async fn round_trip(
     timeout: Duration,
 ) -> Result<ResponseHead> {
     let send_and_receive = async {
-        let head = stream.round_trip([request.as_bytes(), &[]], MAX_HEAD, response::parse_final).await?;
+        let head = stream.round_trip(request.as_bytes(), MAX_HEAD, response::parse_final).await?;
         head.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     };
     let result = with_timeout(timeout, send_and_receive).await;

@@ -229,7 +229,7 @@ impl BlockAttempt {
             _ => None,
         };
 
-        let request = OutgoingRequest { to, line: &line, headers: &headers, body: &[], wait: HOLD_TIMEOUT };
+        let request = OutgoingRequest { to, line: &line, headers: &headers, wait: HOLD_TIMEOUT };
         let response = inner.pool.send(request).await;
         if let Some(audited) = &mut audited {
             match &response {

@@ -26,11 +26,9 @@ pub struct Config {
     ///
     /// The node then uses the port of `listen` if that port is free, and otherwise another port.
     pub is_automatic: bool,
-    /// The seeds, each as an address or a host name with a port. This node may be among them.
+    /// The *seeds*, which are the nodes that this node contacts first, and which name all others. Each is an address or
+    /// a host name with a port. This node may be among them.
     pub seeds: Vec<String>,
-    /// Whether further peers are discovered by gossip, in which nodes tell each other of the nodes that they know. If
-    /// not, the seeds are the only members of the cluster.
-    pub gossip: bool,
     /// Address at which other nodes reach this node, if it differs from `listen`. Port 0 means the listener's port.
     pub advertise: Option<SocketAddr>,
     /// Name of the cluster; nodes of other clusters are refused.
@@ -72,19 +70,14 @@ impl Config {
 
     /// Name of this node, which listens at `address`.
     ///
-    /// The default name is derived from the advertised address. If that address is unknown because the node listens
-    /// on every address, the default name is derived from the host name.
+    /// The default name is derived from the advertised address.
     pub(super) fn node_name(&self, address: SocketAddr) -> Name {
         if let Some(name) = &self.node {
             return name.clone();
         }
 
         let address = self.advertised(address);
-        if address.ip().is_unspecified() {
-            Name::from_host_and_port(&ossc_sys::procfs::host_name(), address.port())
-        } else {
-            Name::from_host_and_port(&address.ip().to_string(), address.port())
-        }
+        Name::from_host_and_port(&address.ip().to_string(), address.port())
     }
 }
 

@@ -81,15 +81,14 @@ pub(super) struct OutgoingRequest<'a> {
     pub(super) line: &'a str,
     /// Headers in addition to the headers that every request has.
     pub(super) headers: &'a [(&'static str, String)],
-    pub(super) body: &'a [u8],
     /// How long the peer may delay its answer.
     pub(super) wait: Duration,
 }
 
 impl<'a> OutgoingRequest<'a> {
-    /// Request without further headers and body.
+    /// Request without further headers.
     pub(super) fn get(to: SocketAddr, line: &'a str, wait: Duration) -> Self {
-        Self { to, line, headers: &[], body: &[], wait }
+        Self { to, line, headers: &[], wait }
     }
 }
 
@@ -147,7 +146,7 @@ impl ConnectionPool {
 
             let head = self.head(&request);
             let timeout = request.wait + RESPONSE_HEAD_TIMEOUT;
-            match connection.round_trip(&head, request.body, timeout).await {
+            match connection.round_trip(&head, timeout).await {
                 Ok(reply) => {
                     let (reply, body) = self.verify_response(lease, connection, reply)?;
                     // Only the answer to a poll (a request for the peer's list of blocks) names the node. That answer
@@ -171,9 +170,6 @@ impl ConnectionPool {
     fn head(&self, request: &OutgoingRequest<'_>) -> String {
         let mut headers = protocol::request_headers(&self.cluster, &self.me);
         headers.extend_from_slice(request.headers);
-        if !request.body.is_empty() {
-            headers.push(("content-length", request.body.len().to_string()));
-        }
         protocol::request_head(request.line, &headers)
     }
 
@@ -259,14 +255,9 @@ impl ConnectionPool {
 impl PeerConnection {
     /// Sends a request and receives the head of the reply. Times out if no data arrives from the peer for
     /// `idle_timeout`.
-    async fn round_trip(
-        &mut self,
-        head: &str,
-        body: &[u8],
-        idle_timeout: Duration,
-    ) -> io::Result<ResponseHead> {
+    async fn round_trip(&mut self, head: &str, idle_timeout: Duration) -> io::Result<ResponseHead> {
         let last_heard = Arc::clone(&self.last_heard);
-        let reply = self.stream.round_trip([head.as_bytes(), body], HEAD_ROOM, protocol::parse_response);
+        let reply = self.stream.round_trip(head.as_bytes(), HEAD_ROOM, protocol::parse_response);
         let reply =
             last_heard.with_idle_timeout(idle_timeout, reply).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         last_heard.touch();

@@ -13,14 +13,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
-use chitchat::ChitchatMessage;
-use tokio::sync::mpsc;
-
 use super::auth::Auth;
 use super::cluster_state::BlockId;
 use super::config::TestHooks;
 use super::connection_pool::ConnectionPool;
 use super::id::{Name, ObjectId};
+use super::membership::KnownMembers;
 use super::origin_limit::MEASURE_INTERVAL;
 use super::protocol;
 use super::refusal::RefusalLog;
@@ -44,10 +42,7 @@ pub(super) struct PeerContext {
     pub(super) address: SocketAddr,
     /// A flag that is set once another node has claimed `address` too.
     pub(super) address_conflict: OnceLock<()>,
-    /// Addresses of the nodes that polled this node, or that a peer named, since the last round of polls.
-    pub(super) discovered_nodes: Mutex<BTreeSet<SocketAddr>>,
-    /// The addresses of the cluster's members that this node passes on to its peers, as of the last round of polls.
-    pub(super) members: Mutex<BTreeSet<SocketAddr>>,
+    pub(super) members: Mutex<KnownMembers>,
     /// Why the latest poll or DNS lookup of another node failed.
     pub(super) discovery_failure: Mutex<Option<String>>,
     /// Addresses of the network interfaces (NICs) on which this node sends blocks. The list is empty unless the
@@ -93,8 +88,6 @@ pub(super) struct PeerContext {
     pub(super) upload_slots: Arc<UploadSlots>,
     pub(super) block_provider: Mutex<Option<Arc<dyn BlockProvider>>>,
     pub(super) order_exchange: Mutex<Option<Arc<dyn OrderExchange>>>,
-    /// Queue for incoming messages of the gossip protocol (crate chitchat), by which nodes spread the list of members.
-    pub(super) gossip_queue: Mutex<Option<MessageSender>>,
 }
 
 /// Nodes from which a block came.
@@ -303,15 +296,10 @@ impl PeerContext {
             headers.push(nics);
         }
 
-        // A peer that has just started may not know the other nodes yet, so name some of them.
-        if !self.scheduler().nodes.is_settled(to, Instant::now()) {
-            let mut members = lock(&self.members).clone();
-            members.extend(lock(&self.discovered_nodes).iter());
-            let sample = fastrand::choose_multiple(members, protocol::MAX_MEMBERS);
-            if let Some(header) = protocol::list_header("x-ossc-members", &sample) {
-                headers.push(header);
-            }
-        }
+        let is_settled = self.scheduler().nodes.is_settled(to, now);
+        let known = lock(&self.members);
+        let members = if is_settled { known.for_settled_node() } else { known.for_new_node() };
+        headers.extend(protocol::list_header("x-ossc-members", &members));
 
         (headers, body)
     }
@@ -370,6 +358,3 @@ pub(super) struct SuspectBlock {
     pub(super) crc64: u64,
     pub(super) provenance: BlockProvenance,
 }
-
-/// Queue for the gossip messages that the server receives.
-type MessageSender = mpsc::Sender<(SocketAddr, ChitchatMessage)>;

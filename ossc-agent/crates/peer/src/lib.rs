@@ -194,6 +194,11 @@ impl Peers {
         peer_slots: u32,
         audit: Option<AuditLog>,
     ) -> Result<Self, Error> {
+        // Each poll tells another node this address, so it cannot be a wildcard address such as 0.0.0.0.
+        if address.ip().is_unspecified() {
+            return Err(Error::UnspecifiedAddress(address));
+        }
+
         let runtime = PeerRuntime::start()?;
         let sockets = sockets.into_iter().map(|socket| runtime.register(socket));
         let sockets =
@@ -231,7 +236,6 @@ impl Peers {
             address,
             address_conflict: OnceLock::new(),
             members: Mutex::default(),
-            discovered_nodes: Mutex::default(),
             discovery_failure: Mutex::default(),
             nic_addresses,
             run_delay: Mutex::default(),
@@ -255,7 +259,6 @@ impl Peers {
             upload_slots: Arc::new(UploadSlots::new(config.serve_slots, config.serve_rate)),
             block_provider: Mutex::new(None),
             order_exchange: Mutex::new(None),
-            gossip_queue: Mutex::new(None),
         });
 
         for socket in sockets {
@@ -268,18 +271,7 @@ impl Peers {
         // This task reports the bytes from the origin to the scheduler, which adapts the number of reads to them.
         runtime.spawn(Arc::clone(&inner).measure_origin());
 
-        // Gossip tells other nodes this node's address, so a wildcard address such as 0.0.0.0 cannot be used.
-        if config.gossip && address.ip().is_unspecified() {
-            return Err(Error::UnspecifiedAddress(address));
-        }
-        let gossip_address = config.gossip.then_some(address);
-        runtime.spawn(membership::run(
-            Arc::clone(&inner),
-            config.seeds.clone(),
-            alternate_ports,
-            gossip_address,
-            occupied,
-        ));
+        runtime.spawn(membership::run(Arc::clone(&inner), config.seeds.clone(), alternate_ports, occupied));
 
         tracing::info!(
             event = "peer_exchange_started",

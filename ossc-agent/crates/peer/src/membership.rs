@@ -1,24 +1,24 @@
 //! Finds the nodes that load the same model, and polls them for their blocks.
 //!
 //! The nodes that load one model together form a *job*. Each node is a *member*, identified by its address. This node
-//! regularly *polls* the members, which means that it asks them which blocks they have. The answers go to the
-//! scheduler, which tells the fetcher (the code that downloads blocks) where to get each block.
+//! regularly *polls* the members, which means that it asks them which blocks they have. The answers go to the scheduler.
 //!
-//! At startup, the load waits briefly to learn of the members. This phase is called *discovery*. Addresses come from:
+//! The same polls are the only way in which members find each other:
 //!
-//! - the *seeds*, which are the addresses in the settings (`--peers`);
-//! - gossip, in which nodes pass on the addresses that they know;
-//! - the polls that other nodes send to this node;
-//! - the list of members in each member's first answer.
+//! - A node starts by polling its [seeds](crate::Config::seeds).
+//! - Each poll carries the address of its sender, which thereby becomes a member.
+//! - Each answer names other members (see [`KnownMembers`]).
+//!
+//! At startup, the load waits briefly to learn of the members. This phase is called *discovery*.
 //!
 //! New members are polled at once. After that, each round of polls covers all members of a small cluster, but only a
-//! rotating subset of a large cluster.
-//!
-//! A member is dropped only when this node's own polls to it fail. Gossip that reports the member as dead is not
-//! enough, because gossip lags on a saturated link.
+//! rotating subset of a large cluster. A member is gone only when this node's own polls to it fail. It is then still
+//! polled now and then, so that it is found again after a restart or a partition, even if no seed is left.
 
-pub(super) mod gossip;
+mod known_members;
 pub(crate) mod poll;
+#[cfg(test)]
+mod tests;
 mod usual_port;
 
 use std::collections::{BTreeSet, HashMap};
@@ -28,22 +28,26 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use chitchat::ChitchatHandle;
 use tokio::task::JoinSet;
 
+pub(super) use self::known_members::KnownMembers;
 use self::poll::{Answer, poll_member};
 use super::cluster_state::NodeIndex;
 use super::listener::UsualPort;
 use super::refusal::Refusal;
 use super::request::{MAX_POLLS_PER_ROUND, POLL_INTERVAL};
 use super::{PeerContext, protocol};
-use ossc_base::{error_chain, lock};
+use ossc_base::lock;
 
 /// A member counts as gone if it has not answered for this long, and [`MAX_FAILURES`] polls in a row have failed.
 const GONE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of consecutive failed polls after which a member may count as gone. One failure is not enough, because a
 /// busy node may answer late.
 const MAX_FAILURES: u32 = 3;
+/// How often a member that is gone is polled.
+const GONE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a member that is gone is remembered.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long to wait at startup for the seeds' first answers.
 pub(super) const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(750);
 /// Longest duration of discovery. It applies instead of `DISCOVERY_TIMEOUT` while some member may still answer.
@@ -53,11 +57,11 @@ const BUSY_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval during discovery, and while this node is about to stop. It is short because nodes that start
 /// together are only a few milliseconds apart.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Minimum wait at startup if members are found by gossip, so that nodes that start at the same time find each other.
+/// Minimum wait at startup, so that nodes that start at the same time find each other.
 ///
 /// The wait is skipped if the seeds name this node and at least one other. The user has then probably listed all nodes,
-/// so gossip would find no more.
-const MIN_GOSSIP_DISCOVERY: Duration = Duration::from_millis(500);
+/// so the polls would find no more.
+const MIN_DISCOVERY: Duration = Duration::from_millis(500);
 /// If a poll stays unanswered for this long, this node stops requesting blocks from the member, because those requests
 /// would stall too. A member is exempt as long as other data arrives from it.
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,6 +78,8 @@ struct MemberState {
     asked: Option<Instant>,
     /// When the last answer arrived. It is reset when the member counts as gone.
     heard: Option<Instant>,
+    /// When the member last began to count as gone.
+    gone_since: Option<Instant>,
     name: Option<super::Name>,
     /// Whether the member turned out to be this process itself.
     is_me: bool,
@@ -81,8 +87,7 @@ struct MemberState {
     is_polling: bool,
     /// Failed polls in a row.
     failures: u32,
-    /// Whether the member is polled even if it does not answer. This is true for seeds, and for the nodes that gossip
-    /// reports as alive.
+    /// Whether the member is polled even if it does not answer. This is true for the seeds.
     is_expected: bool,
     /// Whether this address may be passed on to other nodes.
     ///
@@ -95,22 +100,18 @@ struct MemberState {
 
 /// Polls the members until the runtime shuts down.
 ///
-/// `gossip_address` is the address at which other nodes reach this node. If it is given, further members are discovered
-/// by gossip with the seeds. Otherwise the seeds are the only members.
-///
 /// `occupied` is given if the usual port was taken, so that this node listens on an alternate port. The node then moves
 /// to the usual port when it becomes free.
 pub(super) async fn run(
     context: Arc<PeerContext>,
     seeds: Vec<String>,
     alternate_ports: Vec<u16>,
-    gossip_address: Option<SocketAddr>,
     occupied: Option<UsualPort>,
 ) {
     let test_start = context.test_hooks.start;
     let mut reclaimed = pin!(usual_port::reclaim(Arc::clone(&context), occupied));
     let mut has_moved = false;
-    let mut membership = Membership::start(context, seeds, alternate_ports, gossip_address).await;
+    let mut membership = Membership::new(context, seeds, alternate_ports);
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
@@ -128,7 +129,7 @@ pub(super) async fn run(
             }
             address = &mut reclaimed, if !has_moved => {
                 has_moved = true;
-                membership.move_to(address).await;
+                membership.own_address = address;
                 ticks.reset_immediately();
             }
             // A test can set a common start time, so that the load starts on all nodes at the same moment. Wake up at
@@ -148,70 +149,34 @@ pub(super) async fn run(
 struct Membership {
     polls: JoinSet<PollResult>,
     states: HashMap<SocketAddr, MemberState>,
-    /// `None` if gossip is disabled or failed to start.
-    gossip: Option<ChitchatHandle>,
-    gossip_address: Option<SocketAddr>,
+    /// The address at which other nodes reach this node.
+    own_address: SocketAddr,
     seeds: Vec<String>,
     /// The addresses to which `seeds` resolved in the latest DNS lookup.
     seed_addresses: BTreeSet<SocketAddr>,
     alternate_ports: Vec<u16>,
     began: Instant,
     next_lookup: Instant,
-    /// The earliest time for the next greeting. A greeting is a gossip message to a seed that the gossip library has
-    /// not heard of yet.
-    next_greeting: Instant,
     context: Arc<PeerContext>,
 }
 
-/// The addresses that one round of polls considers.
-struct Round {
-    /// The seeds. If no node of this job listens on a seed's port, that seed's alternate ports are listed too.
-    listed: BTreeSet<SocketAddr>,
-    /// The members that are polled even if they do not answer.
-    expected: BTreeSet<SocketAddr>,
-    /// All members. Any other node is dropped.
-    members: BTreeSet<SocketAddr>,
-}
-
 impl Membership {
-    async fn start(
-        context: Arc<PeerContext>,
-        seeds: Vec<String>,
-        alternate_ports: Vec<u16>,
-        gossip_address: Option<SocketAddr>,
-    ) -> Self {
-        let next_lookup = Instant::now();
-        let gossip = match gossip_address {
-            None => None,
-            Some(address) => start_gossip(&context, &seeds, address).await,
-        };
-
+    fn new(context: Arc<PeerContext>, seeds: Vec<String>, alternate_ports: Vec<u16>) -> Self {
         let began = Instant::now();
         Self {
             polls: JoinSet::new(),
             states: HashMap::new(),
-            gossip,
-            gossip_address,
+            own_address: context.address,
             seeds,
             seed_addresses: BTreeSet::new(),
             alternate_ports,
             began,
-            next_lookup,
-            next_greeting: began,
+            next_lookup: began,
             context,
         }
     }
 
-    /// Announces `address` to the other nodes as this node's new address.
-    async fn move_to(&mut self, address: SocketAddr) {
-        // The address is part of a node's identity in gossip, so gossip starts again.
-        let Some(earlier) = self.gossip.take() else { return };
-        earlier.abort();
-        self.gossip = start_gossip(&self.context, &self.seeds, address).await;
-        self.gossip_address = Some(address);
-    }
-
-    /// Adds the members that the seeds and gossip name, and drops all other members.
+    /// Adds the seeds and the nodes that others have named, and drops the members that are no longer worth a poll.
     async fn update_members(&mut self) {
         if Instant::now() >= self.next_lookup {
             let (addresses, next_lookup) = look_up(&self.context, &self.seeds).await;
@@ -219,33 +184,32 @@ impl Membership {
             self.next_lookup = next_lookup;
         }
 
-        let mut round = self.seed_round();
-        self.add_gossip_members(&mut round).await;
-
-        for member in &round.members {
-            self.states.entry(*member).or_default().is_expected = round.expected.contains(member);
-        }
-        for (_, gone) in self.states.extract_if(|member, _| !round.members.contains(member)) {
-            gone.on_gone(&self.context);
-        }
-        // Forget the name conflicts with addresses that are no longer polled.
-        lock(&self.context.name_conflicts)
-            .retain(|member| self.states.get(member).is_some_and(MemberState::is_polled));
-    }
-
-    /// A round that consists of the seeds and their alternate ports.
-    fn seed_round(&self) -> Round {
+        // If no node of this job listens on a seed's port, that seed's alternate ports are expected to answer too.
+        let mut expected = self.seed_addresses.clone();
+        expected.extend(self.alternates(|state| state.is_vacant));
         // If this node is the only seed, also poll the alternate ports of this host. Nodes of this job that started
         // earlier on this host may have found the usual port taken, and would then listen on those ports.
         let earlier_nodes =
             if self.seed_addresses.len() == 1 { self.alternates(|state| state.is_me) } else { Vec::new() };
-        let alternates = self.alternates(|state| state.is_vacant);
-        let listed: BTreeSet<_> = self.seed_addresses.iter().copied().chain(alternates).collect();
 
-        let expected = listed.clone();
-        let mut members = listed.clone();
-        members.extend(earlier_nodes);
-        Round { listed, expected, members }
+        for member in expected.iter().chain(&earlier_nodes) {
+            self.states.entry(*member).or_default();
+        }
+        self.exchange_addresses();
+        for (member, state) in &mut self.states {
+            state.is_expected = expected.contains(member);
+        }
+
+        let is_dropped = |member: &SocketAddr, state: &mut MemberState| {
+            let is_lost = state.has_failed() && !state.may_return() && !earlier_nodes.contains(member);
+            !state.is_expected && (is_lost || *member == self.own_address)
+        };
+        for (_, dropped) in self.states.extract_if(is_dropped) {
+            dropped.on_gone(&self.context);
+        }
+        // Forget the name conflicts with addresses that are no longer polled.
+        lock(&self.context.name_conflicts)
+            .retain(|member| self.states.get(member).is_some_and(MemberState::is_polled));
     }
 
     /// Selects the first few seeds whose state satisfies `matches`, and returns their hosts combined with each
@@ -259,61 +223,25 @@ impl Membership {
             .collect()
     }
 
-    /// Extends a round by the nodes that gossip knows, and by the nodes that answer polls. Does nothing without
-    /// gossip.
-    async fn add_gossip_members(&mut self, round: &mut Round) {
-        let Some(gossip) = &self.gossip else { return };
-        let gossip::Members { known, live } = gossip::members(gossip).await;
-
-        // Greet a seed that gossip does not know yet. The gossip library, chitchat, resolves the seeds only once a
-        // minute, so it misses a seed that started after the other nodes.
-        if let Some(seed) = self.pick_unknown_seed(&round.listed, &known)
-            && Instant::now() >= self.next_greeting
-        {
-            self.next_greeting = Instant::now() + BUSY_DISCOVERY_TIMEOUT;
-            // If this fails, a later round retries.
-            gossip.gossip(seed).ok();
-        }
-
-        self.add_discovered_nodes();
-
-        round.expected.extend(live);
-        round.members.extend(known);
-        let responsive = self.states.iter().filter(|(_, state)| !state.has_failed());
-        round.members.extend(responsive.map(|(member, _)| *member));
-        // Do not poll this node's own address, unless it is a seed.
-        round.members.retain(|member| Some(*member) != self.gossip_address || round.listed.contains(member));
-    }
-
-    /// A random seed that answers polls, but that gossip does not know.
-    fn pick_unknown_seed(
-        &self,
-        listed: &BTreeSet<SocketAddr>,
-        known: &BTreeSet<SocketAddr>,
-    ) -> Option<SocketAddr> {
-        let has_answered = |state: &MemberState| state.name.is_some() && !state.is_polling;
-        let unknown: Vec<_> = listed
-            .iter()
-            .filter(|seed| !known.contains(seed) && self.states.get(seed).is_some_and(has_answered))
-            .collect();
-        fastrand::choice(unknown).copied()
-    }
-
-    /// Adds the nodes that polled this node, or that a peer named, to the members. Then updates the list of members
+    /// Adds the nodes that polled this node, or that a peer named, to the members. Then updates the lists of members
     /// that this node passes on to its peers.
-    fn add_discovered_nodes(&mut self) {
-        let discovered_nodes = std::mem::take(&mut *lock(&self.context.discovered_nodes));
-        for address in discovered_nodes {
+    fn exchange_addresses(&mut self) {
+        let mut known = lock(&self.context.members);
+        for address in known.take_named() {
             let state = self.states.entry(address).or_default();
             // A member that had failed is evidently back, so forget its failures.
             if state.has_failed() {
-                *state = MemberState::default();
+                *state = MemberState { gone_since: state.gone_since, ..MemberState::default() };
             }
             state.is_advertised = true;
         }
 
-        let advertised = self.states.iter().filter(|(_, state)| state.is_advertised && !state.has_failed());
-        *lock(&self.context.members) = advertised.map(|(member, _)| *member).collect();
+        let advertised = |matches: fn(&MemberState) -> bool| {
+            let states = self.states.iter().filter(|(_, state)| state.is_advertised && matches(state));
+            states.map(|(member, _)| *member).collect()
+        };
+        known.possible = advertised(|state| !state.has_failed());
+        known.answering = advertised(|state| state.heard.is_some() && state.failures == 0);
     }
 
     /// Sends one round of polls.
@@ -321,8 +249,7 @@ impl Membership {
     /// At startup, the fetcher waits until every member has answered or failed a poll. This method wakes the fetcher
     /// when that has happened.
     fn poll_round(&mut self) {
-        let own_address = if self.gossip.is_some() { self.gossip_address } else { None };
-        poll_members(&self.context, &mut self.states, &mut self.polls, own_address);
+        poll_members(&self.context, &mut self.states, &mut self.polls, self.own_address);
 
         let all_polled = self.states.values().all(|state| state.heard.is_some() || state.failures > 0);
         if !all_polled {
@@ -385,14 +312,13 @@ impl Membership {
             |state: &MemberState| state.heard.is_none() && !state.is_vacant && !state.has_failed();
         // Whether an address that has polled this node has yet to be added to the members.
         let is_unknown =
-            |member: &SocketAddr| !self.states.contains_key(member) && Some(*member) != self.gossip_address;
-        let expects_answers = self.states.values().any(may_still_answer)
-            || lock(&self.context.discovered_nodes).iter().any(is_unknown);
+            |member: &SocketAddr| !self.states.contains_key(member) && *member != self.own_address;
+        let expects_answers =
+            self.states.values().any(may_still_answer) || lock(&self.context.members).named().any(is_unknown);
 
         let seeds_name_all_nodes =
             self.seed_addresses.len() > 1 && self.states.values().any(|state| state.is_me);
-        // Only gossip can reveal more members, and it needs a moment to do so.
-        let knows_all = self.gossip.is_none() || seeds_name_all_nodes || waited >= MIN_GOSSIP_DISCOVERY;
+        let knows_all = seeds_name_all_nodes || waited >= MIN_DISCOVERY;
 
         let waits_for_test_start = !time_until(self.context.test_hooks.start).is_zero();
         if waits_for_test_start {
@@ -403,25 +329,6 @@ impl Membership {
         let is_settled = !expects_answers && (has_heard_whole_cluster || waited >= DISCOVERY_TIMEOUT);
         // A complete peer has all blocks, so the load can start without waiting for more members.
         is_settled || waited >= BUSY_DISCOVERY_TIMEOUT || self.context.scheduler().nodes.has_complete_peer()
-    }
-}
-
-/// Starts to gossip. Logs a failure.
-async fn start_gossip(
-    context: &Arc<PeerContext>,
-    seeds: &[String],
-    address: SocketAddr,
-) -> Option<ChitchatHandle> {
-    match gossip::start(context, seeds.to_vec(), address).await {
-        Ok(gossip) => Some(gossip),
-        Err(error) => {
-            tracing::error!(
-                event = "gossip_failed",
-                error = error_chain(&*error),
-                "cannot start gossip; only the seeds are used as peers; hint: list all nodes in --peers"
-            );
-            None
-        }
     }
 }
 
@@ -454,6 +361,19 @@ impl MemberState {
         !self.is_me && (self.is_expected || !self.has_failed())
     }
 
+    /// Whether the member was gone a short time ago, or still is, so that it may come back.
+    fn may_return(&self) -> bool {
+        self.gone_since.is_some_and(|since| since.elapsed() < FORGET_TIMEOUT)
+    }
+
+    /// Whether the next round may poll the member.
+    fn is_due(&self) -> bool {
+        let is_time_to_look_again = self.has_failed()
+            && self.may_return()
+            && self.asked.is_some_and(|asked| asked.elapsed() >= GONE_POLL_INTERVAL);
+        !self.is_polling && (self.is_polled() || is_time_to_look_again)
+    }
+
     /// Reports the member as gone, if it ever answered.
     fn on_gone(mut self, context: &PeerContext) {
         if let Some(name) = self.name.take() {
@@ -475,7 +395,7 @@ fn poll_members(
     context: &Arc<PeerContext>,
     states: &mut HashMap<SocketAddr, MemberState>,
     polls: &mut JoinSet<PollResult>,
-    own_address: Option<SocketAddr>,
+    own_address: SocketAddr,
 ) {
     // First tell the scheduler about members that have gone silent, so that it requests no more blocks from them.
     let is_silent = |(member, state): &(&SocketAddr, &MemberState)| {
@@ -487,8 +407,7 @@ fn poll_members(
         context.scheduler().on_poll_timeout(name, Instant::now());
     }
 
-    let mut due: Vec<_> =
-        states.iter_mut().filter(|(_, state)| state.is_polled() && !state.is_polling).collect();
+    let mut due: Vec<_> = states.iter_mut().filter(|(_, state)| state.is_due()).collect();
     // Shuffle before the stable sort, so that ties are broken differently on each node. Otherwise all nodes would poll
     // the same members first, and would all know the same peers.
     fastrand::shuffle(&mut due);
@@ -501,7 +420,7 @@ fn poll_members(
         state.asked = Some(Instant::now());
         state.is_polling = true;
         let context = Arc::clone(context);
-        polls.spawn(async move { (member, poll_member(&context.pool, member, own_address).await) });
+        polls.spawn(async move { (member, poll_member(&context.pool, member, Some(own_address)).await) });
     }
 }
 
@@ -552,7 +471,7 @@ fn on_own_name(
 
 fn on_peer_answer(context: &PeerContext, member: SocketAddr, state: &mut MemberState, answer: Answer) {
     let (announcement, reply) = answer;
-    context.add_members(reply.members);
+    lock(&context.members).add(reply.members);
     lock(&context.name_conflicts).remove(&member);
 
     if state.name.is_none() {
@@ -590,7 +509,12 @@ fn on_failure(context: &PeerContext, member: SocketAddr, state: &mut MemberState
     let is_silent_for_long = state.heard.is_some_and(|heard| heard.elapsed() > GONE_TIMEOUT);
     if state.failures >= MAX_FAILURES && is_silent_for_long {
         // Keep `asked`, so that the member is not polled at once like a new member.
-        let failed = MemberState { asked: state.asked, failures: state.failures, ..MemberState::default() };
+        let failed = MemberState {
+            asked: state.asked,
+            failures: state.failures,
+            gone_since: Some(Instant::now()),
+            ..MemberState::default()
+        };
         let previous = std::mem::replace(state, failed);
         previous.on_gone(context);
     }

@@ -4,11 +4,10 @@
 //! Each file of the model is an *object* with an id. A node can send these requests:
 //!
 //! ```text
-//! GET  /v2/have           which blocks the peer has
+//! GET  /v2/have           which blocks the peer has, and which other nodes it knows
 //! GET  /v2/o/ID/b/N       block N of an object
 //! GET  /v2/o/ID/digests   the checksums of an object's blocks
 //! GET  /v2/order          the order in which programs read the files
-//! POST /v2/gossip         a gossip message, by which nodes learn of further nodes
 //! ```
 //!
 //! `v2` is the version of the protocol. A node speaks one version, and refuses a request of any other.
@@ -40,8 +39,8 @@ const MAX_NICS: usize = 32;
 /// Maximum number of cluster members that a reply names. This many addresses fit into a head, even with IPv6. A
 /// partial list is enough, because each member names further members.
 pub(super) const MAX_MEMBERS: usize = 100;
-/// Maximum size of a body that is read into memory as a whole, in bytes. It is enough for a gossip message, or for a
-/// `have` reply that describes 100 million blocks with one bit each.
+/// Maximum size of a body that is read into memory as a whole, in bytes. It is enough for a `have` reply that
+/// describes 100 million blocks with one bit each.
 pub(super) const MAX_BODY: u64 = 16 << 20;
 /// Longest time for which this node delays an answer, if a peer asks it to wait for a block that has not arrived here.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
@@ -51,14 +50,12 @@ pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
 pub(super) enum RequestKind {
     /// A block, and how long this node may wait for the block before it answers.
     Block(BlockRequest, Duration),
-    /// The list of blocks that this node has. If the sender takes part in gossip, the value is the sender's address.
+    /// The list of blocks that this node has. The value is the address at which the sender serves its peers, if any.
     Have(Option<SocketAddr>),
     /// The checksums of an object's blocks.
     Digests(ObjectId),
     /// The orders in which programs were seen to read the model's files, which let a node prefetch in the same order.
     Order,
-    /// A gossip message. The values are the length of the body in bytes, and the address to which the answer is sent.
-    Gossip(u64, SocketAddr),
     /// Anything in another version of the protocol.
     OtherVersion,
 }
@@ -106,8 +103,7 @@ pub(super) struct ResponseHead {
     pub(super) origin: Option<OriginReport>,
     /// The IP addresses of the network interfaces on which the peer serves blocks. The port is the same on all of them.
     pub(super) nics: Vec<IpAddr>,
-    /// Other members of the cluster. The peer sends this list only to a node that is unknown to it, or that has only
-    /// just started.
+    /// Other members of the cluster. A new node is told of all, and any other node of a few.
     pub(super) members: Vec<SocketAddr>,
     /// Why the peer refuses this node. Sent with status 403.
     pub(super) refused: Option<String>,
@@ -228,7 +224,6 @@ fn parse_request_kind(
 ) -> Result<RequestKind, Malformed> {
     let Some(resource) = path.strip_prefix("/v2/") else { return Ok(RequestKind::OtherVersion) };
     let resource: Vec<_> = resource.split('/').collect();
-    let body_length = fields.number("content-length")?.unwrap_or(0);
 
     let kind = match (method, resource.as_slice()) {
         ("GET", ["have"]) => RequestKind::Have(fields.parse("x-ossc-address")?),
@@ -239,17 +234,11 @@ fn parse_request_kind(
             let wait = fields.millis("x-ossc-wait-ms")?.unwrap_or_default().min(MAX_WAIT);
             RequestKind::Block(request, wait)
         }
-        ("POST", ["gossip"]) if body_length <= MAX_BODY => {
-            let address = fields
-                .parse("x-ossc-address")?
-                .ok_or_else(|| malformed("header x-ossc-address is missing"))?;
-            RequestKind::Gossip(body_length, address)
-        }
         _ => return Err(malformed("the resource does not exist")),
     };
 
-    if body_length > 0 && !matches!(kind, RequestKind::Gossip(..)) {
-        return Err(malformed("this request must not have a body"));
+    if fields.number("content-length")?.is_some_and(|length| length > 0) {
+        return Err(malformed("a request must not have a body"));
     }
     Ok(kind)
 }
@@ -496,11 +485,7 @@ mod tests {
             (&format!("GET /v2/o/{id}/b/1/2"), format!("{ours}{block}")),
             (&format!("GET /v2/o/{id}/b/1"), ours.to_owned()),
             (&format!("GET /v2/o/{id}/b/1"), format!("{ours}{block}x-ossc-hop: 3\r\n")),
-            (
-                "POST /v2/gossip",
-                format!("{ours}content-length: 99999999999\r\nx-ossc-address: 1.2.3.4:5\r\n"),
-            ),
-            ("POST /v2/gossip", format!("{ours}content-length: 9\r\nx-ossc-address: somewhere\r\n")),
+            ("GET /v2/have", format!("{ours}x-ossc-address: somewhere\r\n")),
         ] {
             let text = format!("{line} HTTP/1.1\r\n{headers}\r\n");
             assert!(parse_request(text.as_bytes()).is_err(), "{text}");
@@ -531,7 +516,6 @@ mod tests {
             parse_request(&bytes).ok();
             parse_response(&bytes).ok();
             parse_announcement(&ResponseHead { node: Some(name("n")), ..ResponseHead::default() }, &bytes).ok();
-            crate::membership::gossip::parse(&bytes);
         }
 
         #[test]

@@ -21,9 +21,9 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, BufMut as _, BytesMut};
+use bytes::BytesMut;
 use nix::sys::sendfile::sendfile64;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::PeerContext;
@@ -34,14 +34,14 @@ use super::request::BlockRequest;
 use super::request_policy::Decision;
 use super::store::StoredFile;
 use super::upload_slots::UploadPermit;
-use ossc_base::{BlockIndex, ByteRange, FileId};
+use ossc_base::{BlockIndex, ByteRange, FileId, lock};
 use ossc_http::buffer_pool::PooledBuffer;
 use ossc_http::{MaybeTlsStream as Stream, with_timeout};
 
 /// Time without a request after which a connection is closed. A peer that is still loading sends requests far more
 /// often.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for receiving the body of a request, and for sending each chunk of a reply.
+/// Timeout for sending each chunk of a reply.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -124,7 +124,7 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
             RequestKind::Have(address) => {
                 // The peer asks which blocks this node has. If the peer sent its address, remember the peer as a member
                 // of the cluster.
-                inner.add_members(address);
+                lock(&inner.members).add(address);
                 inner.warn_if_own_address(&request.from, address);
                 let (headers, body) = inner.availability_reply(&request.from);
                 responder.send_small(200, headers, &body).await?;
@@ -132,16 +132,6 @@ async fn serve_connection(inner: &Arc<PeerContext>, stream: TcpStream, from: Soc
             RequestKind::Digests(object) => responder.send_if_found(inner.checksums_reply(object)).await?,
             // The peer asks in which order programs read the model.
             RequestKind::Order => responder.send_if_found(inner.order().await).await?,
-            // The peer sends news about the members of the cluster.
-            RequestKind::Gossip(length, sender) => {
-                let message =
-                    with_timeout(PROGRESS_TIMEOUT, receive_body(responder.stream, &mut received, length))
-                        .await?;
-                let is_accepted = inner.on_gossip_message(sender, &message);
-
-                let status = if is_accepted { 200 } else { 404 };
-                responder.send_small(status, vec![], &[]).await?;
-            }
         }
     }
 }
@@ -322,36 +312,18 @@ async fn send_all(stream: &mut Stream, message: &[u8]) -> io::Result<()> {
     .await
 }
 
-/// Receives a small body of `length` bytes. `received` holds the bytes that have already arrived after the head of the
-/// request, and the body begins with those bytes.
-pub(super) async fn receive_body(
-    stream: &mut Stream,
-    received: &mut BytesMut,
-    length: u64,
-) -> io::Result<Vec<u8>> {
-    let length = usize::try_from(length).map_err(io::Error::other)?;
-    let mut body = Vec::with_capacity(length);
-    body.put(received.take(length));
-
-    let missing = length - body.len();
-    let read = stream.take(missing as u64).read_to_end(&mut body).await?;
-    if read < missing {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    Ok(body)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::num::NonZeroU32;
     use std::path::Path;
     use std::time::SystemTime;
+
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
     use crate::id::ObjectId;
     use crate::request::Role;
-    use crate::tests::announcement;
-    use crate::{Config, Peers, Security, TestHooks};
+    use crate::tests::{announcement, config};
+    use crate::{Config, Peers};
     use ossc_base::{ETag, Object, Polynomial, SourceId};
     use ossc_modeldir::ModelFiles;
 
@@ -379,25 +351,14 @@ mod tests {
     }
 
     fn start_with_one_upload_slot(model: &ModelFiles) -> Peers {
-        let config = Config {
-            listen: "127.0.0.1:0".parse().unwrap(),
-            is_automatic: false,
-            seeds: Vec::new(),
-            gossip: false,
-            advertise: None,
-            cluster: "cluster".parse().unwrap(),
-            node: None,
-            zone: None,
-            weight: 1.0,
-            serve_rate: None,
-            serve_slots: NonZeroU32::MIN,
-            linger: Duration::ZERO,
-            sources: Vec::new(),
-            manifest: None,
-            security: Security::Insecure,
-            test_hooks: TestHooks::default(),
-        };
-        Peers::start(&config, &[BUCKET.to_owned()], model, 1, None).unwrap()
+        Peers::start(
+            &Config { serve_slots: std::num::NonZeroU32::MIN, ..config() },
+            &[BUCKET.to_owned()],
+            model,
+            1,
+            None,
+        )
+        .unwrap()
     }
 
     #[tokio::test]

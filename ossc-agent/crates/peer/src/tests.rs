@@ -4,11 +4,34 @@
 mod block_lookup;
 mod choosing;
 
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::cluster_state::PeerAnnouncement;
 use crate::id::ObjectId;
 use crate::origin_limit::OriginReport;
+use crate::{Config, Security, TestHooks};
+
+/// Settings of a node without seeds, which listens on a free port.
+pub(crate) fn config() -> Config {
+    Config {
+        listen: "127.0.0.1:0".parse().unwrap(),
+        is_automatic: false,
+        seeds: Vec::new(),
+        advertise: None,
+        cluster: "cluster".parse().unwrap(),
+        node: None,
+        zone: None,
+        weight: 1.0,
+        serve_rate: None,
+        serve_slots: NonZeroU32::MIN,
+        linger: Duration::ZERO,
+        sources: Vec::new(),
+        manifest: None,
+        security: Security::Insecure,
+        test_hooks: TestHooks::default(),
+    }
+}
 
 /// Announcement of a node that has just started, with the words of its bitmap for each object.
 pub(crate) fn announcement(name: &str, haves: Vec<(ObjectId, Vec<u64>)>) -> PeerAnnouncement {

@@ -123,7 +123,7 @@ fn nodes_behind_a_full_nat_take_turns_on_its_connections_slow() -> anyhow::Resul
     limit_connections(server.address().port(), 6)?;
     let start = |node| {
         let agent = cluster.agent(node).option("--block-size", "256K").option("--threads", "8");
-        agent.option("--peers-discovery", "list").option("--log-level", "debug").spawn()
+        agent.option("--log-level", "debug").spawn()
     };
     let agents: Vec<_> = cluster.nodes().map(start).collect::<anyhow::Result<_>>()?;
     for agent in &agents {

@@ -85,7 +85,7 @@ fn a_page_arrives_before_its_block_whether_that_is_in_flight_or_not_slow() -> an
 /// Each agent of the CSI driver listens for peers.
 #[test]
 fn a_page_arrives_before_its_block_while_no_peer_has_the_model_slow() -> anyhow::Result<()> {
-    read_pages(&["--peers-listen=127.0.0.1:0", "--peers-discovery=list", "--insecure-peers"])
+    read_pages(&["--peers-listen=127.0.0.1:0", "--insecure-peers"])
 }
 
 fn read_pages(options: &[&str]) -> anyhow::Result<()> {

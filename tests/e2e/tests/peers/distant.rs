@@ -26,10 +26,8 @@ fn cluster(model_bytes: u64) -> anyhow::Result<Cluster> {
 
 /// Starts the agents, and waits until they know each other.
 fn start(cluster: &Cluster, block_size: &str) -> anyhow::Result<Vec<Agent>> {
-    let start = |node| {
-        let agent = cluster.agent(node).option("--block-size", block_size).option("--threads", "2");
-        agent.option("--peers-discovery", "list").spawn()
-    };
+    let start =
+        |node| cluster.agent(node).option("--block-size", block_size).option("--threads", "2").spawn();
     let agents: Vec<Agent> = cluster.nodes().map(start).collect::<anyhow::Result<_>>()?;
     for agent in &agents {
         agent.wait_for("peer_discovered")?;
@@ -80,7 +78,7 @@ fn a_page_arrives_before_its_block_whichever_node_owns_that() -> anyhow::Result<
 #[test]
 fn a_node_does_not_wait_for_a_peer_that_gets_nothing_from_the_store_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config { rate: 20_000_000, ..Config::default() }, shards(2, 32 * MIB))?;
-    let agent = |node| cluster.agent(node).option("--block-size", "256K").option("--peers-discovery", "list");
+    let agent = |node| cluster.agent(node).option("--block-size", "256K");
     // It answers its peer as a healthy node does, and would need hours for its half.
     let straggler = agent(1).option("--origin-max-rate", "1K").spawn()?;
     straggler.wait_for(FILES_VISIBLE)?;
@@ -96,7 +94,7 @@ fn a_node_does_not_wait_for_a_peer_that_gets_nothing_from_the_store_slow() -> an
 #[test]
 fn a_node_does_not_wait_for_a_peer_that_sends_slowly_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config { rate: 20_000_000, ..Config::default() }, shards(2, 64 * MIB))?;
-    let agent = |node| cluster.agent(node).option("--block-size", "128K").option("--peers-discovery", "list");
+    let agent = |node| cluster.agent(node).option("--block-size", "128K");
     // Each of its blocks arrives in time, but its half would take more than four minutes.
     let slow = agent(1).option("--peers-serve-rate", "250K").spawn()?;
     slow.wait_for(FILES_VISIBLE)?;
@@ -110,7 +108,7 @@ fn a_node_does_not_wait_for_a_peer_that_sends_slowly_slow() -> anyhow::Result<()
 fn a_peer_that_sends_slowly_leaves_the_store_to_the_others_slow() -> anyhow::Result<()> {
     const MODEL_BYTES: u64 = 256 * MIB;
     let cluster = Cluster::new(2, Config { rate: 4_000_000, ..Config::default() }, shards(1, MODEL_BYTES))?;
-    let agent = |node| cluster.agent(node).option("--block-size", "256K").option("--peers-discovery", "list");
+    let agent = |node| cluster.agent(node).option("--block-size", "256K");
     let slow = agent(1).option("--peers-serve-rate", "50K").spawn()?;
     slow.wait_for(FILES_VISIBLE)?;
     let healthy = agent(0).spawn()?;

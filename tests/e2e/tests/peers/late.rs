@@ -15,7 +15,7 @@ use crate::MIB;
 const GAVE_NOTHING: &str = "peers_gave_nothing";
 
 fn agent(cluster: &Cluster, node: u8) -> AgentCommand {
-    cluster.agent(node).option("--peers-discovery", "list").option("--block-size", "128K")
+    cluster.agent(node).option("--block-size", "128K")
 }
 
 fn load(command: &AgentCommand) -> anyhow::Result<Agent> {

@@ -61,7 +61,7 @@ pub(crate) fn signed_manifest_rejects_forged_peer_blocks_slow() -> anyhow::Resul
     verify(&path("manifest"), &path("other/manifest-public.pem"), exit::USAGE, "was not signed with")?;
     // The block size of the manifest must be that of the nodes.
     let start = |node, manifest: &str| {
-        let start = cluster.agent(node).option("--block-size", "2M").option("--peers-discovery", "list");
+        let start = cluster.agent(node).option("--block-size", "2M");
         start.option("--peers-manifest", path(manifest)).option("--peers-manifest-key", &public)
     };
     let ended = start(2, "coarse").run()?;

@@ -14,7 +14,7 @@ fn nodes_of_the_same_name_are_reported() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config::default(), shards(1, MIB))?;
     let start = |node| {
         let agent = cluster.agent(node).env("OSSC_PEERS_NODE", "same").option("--http", "127.0.0.1:0");
-        agent.option("--peers-discovery", "list").spawn()
+        agent.spawn()
     };
     let agents = [start(0)?, start(1)?];
     for (agent, other) in agents.iter().zip([1, 0]) {

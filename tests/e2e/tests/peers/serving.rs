@@ -75,7 +75,7 @@ fn invalid_requests() -> Vec<(String, u16)> {
         (get("/v2/have", "").replace("GET", "PUT"), 400),
         (get("/v2/have", "content-length: 5\r\n") + "12345", 400),
         (get("/v2/have", "transfer-encoding: chunked\r\n"), 400),
-        (get("/v2/gossip", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
+        (get("/v2/have", "content-length: 99999999999\r\n").replace("GET", "POST"), 400),
         (get("/v2/have", "x-ossc-address: somewhere\r\n"), 400),
         (get("/v2/have", &many), 400),
         (get("/v2/have", &long), 400),
@@ -92,15 +92,12 @@ fn invalid_requests() -> Vec<(String, u16)> {
 }
 
 #[test]
-fn a_node_that_polls_becomes_a_member_without_gossip() -> anyhow::Result<()> {
+fn a_node_that_polls_becomes_a_member() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config::default(), shards(1, MIB))?;
-    let first = cluster.agent(0).env("OSSC_PEERS", "").option("--peers-discovery", "gossip").spawn()?;
+    let first = cluster.agent(0).env("OSSC_PEERS", "").spawn()?;
     first.wait_for(ALL_COMPLETE)?;
-    // This node sends no gossip, as if all of its messages were late.
-    let second = cluster.agent(1).option("--peers-discovery", "list").spawn()?;
+    let second = cluster.agent(1).spawn()?;
     second.wait_for(ALL_COMPLETE)?;
-    let poll = format!("GET /v2/have HTTP/1.1\r\n{NAMES}x-ossc-address: {}\r\n\r\n", cluster.address(1));
-    ensure!(response_status(cluster.address(0), poll.as_bytes())? == 200);
     let found = first.wait_for("peer_discovered")?;
     ensure!(found.field("address") == Some(&cluster.address(1).to_string().into()), "{}", found.line());
     // The next new node hears of it with its first poll.
@@ -108,7 +105,8 @@ fn a_node_that_polls_becomes_a_member_without_gossip() -> anyhow::Result<()> {
     stream.write_all(format!("GET /v2/have HTTP/1.1\r\n{NAMES}\r\n").as_bytes())?;
     let head: Vec<_> =
         BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
-    ensure!(head.contains(&format!("x-ossc-members: {}", cluster.address(1))), "{head:?}");
+    let members = head.iter().find_map(|line| line.strip_prefix("x-ossc-members: ")).unwrap_or_default();
+    ensure!(members.split(' ').any(|member| member == cluster.address(1).to_string()), "{head:?}");
     second.terminate()?.expect_status(exit::OK)?;
     first.wait_for("peer_disconnected")?;
     first.terminate()?.expect_status(exit::OK)
@@ -190,7 +188,7 @@ fn first_object_id(of: SocketAddr) -> anyhow::Result<String> {
 fn peer_that_reads_no_block_leaves_upload_slots_to_others_slow() -> anyhow::Result<()> {
     let cluster = Cluster::new(2, Config::default(), shards(2, 64 * MIB))?;
     // Blocks are larger than the buffers of a socket, so an upload that the peer does not read keeps its slot.
-    let start = |node| cluster.agent(node).option("--block-size", "16M").option("--peers-discovery", "list");
+    let start = |node| cluster.agent(node).option("--block-size", "16M");
     let first = start(0).spawn()?;
     first.wait_for(ALL_COMPLETE)?;
     let to = cluster.address(0);
@@ -265,12 +263,12 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, wire: &Wire) {
 /// What the network sees when one node loads the model from another. `security` is the flag of both.
 fn traffic_between_two_nodes(security: &str) -> anyhow::Result<Vec<u8>> {
     let cluster = Cluster::new(2, Config::default(), shards(1, 4 * MIB + 5))?;
-    let start = |node| cluster.agent_with_peers(node).arg(security).option("--peers-discovery", "list");
-    let first = start(0).spawn()?;
-    first.wait_for(ALL_COMPLETE)?;
-
+    let start = |node| cluster.agent_with_peers(node).arg(security);
     let wire = Wire::default();
     let relay = start_relay(cluster.address(0), &wire)?;
+    let first = start(0).env("OSSC_PEERS_ADVERTISE", relay.to_string()).spawn()?;
+    first.wait_for(ALL_COMPLETE)?;
+
     let second = start(1).env("OSSC_PEERS", relay.to_string()).spawn()?;
     second.wait_for(ALL_COMPLETE)?;
     for agent in [second, first] {

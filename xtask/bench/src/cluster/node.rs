@@ -100,7 +100,7 @@ impl Node {
         } else {
             let seeds: Vec<_> =
                 (0..nodes).map(|node| format!("{}:{PORT}", Network::address(node, nodes))).collect();
-            command.args(["--insecure-peers", "--peers", &seeds.join(","), "--peers-discovery", "list"]);
+            command.args(["--insecure-peers", "--peers", &seeds.join(",")]);
             command.args(["--peers-listen", &format!("{}:{PORT}", Network::address(number, nodes))]);
             command.args(["--peers-gbps", &(f64::from(config.speed) / 1000.0).to_string()]);
         }

@@ -72,14 +72,13 @@ impl Stream {
 
     /// Sends a request, and receives the head of its response.
     ///
-    /// The two slices of `request` are sent one after the other. `room` and `parse` control how the head is received
-    /// and parsed (see [`MaybeTlsStream::receive_head`]).
+    /// `room` and `parse` control how the head is received and parsed (see [`MaybeTlsStream::receive_head`]).
     ///
     /// # Errors
     /// Those of [`MaybeTlsStream::receive_head`].
     pub async fn round_trip<H, E: Into<Box<dyn Error + Send + Sync>>>(
         &mut self,
-        request: [&[u8]; 2],
+        request: &[u8],
         room: usize,
         parse: impl Fn(&[u8]) -> Result<Option<(H, usize)>, E>,
     ) -> io::Result<Option<H>> {
@@ -87,9 +86,7 @@ impl Stream {
         // Reset the low watermark, which the last body may have raised, so that a single byte wakes this task.
         ossc_sys::socket::set_low_watermark(self.io.socket(), 1)?;
 
-        for part in request {
-            self.io.write_all(part).await?;
-        }
+        self.io.write_all(request).await?;
         self.io.flush().await?;
 
         let head = self.io.receive_head(&mut self.received, room, parse);

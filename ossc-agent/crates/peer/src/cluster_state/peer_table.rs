@@ -26,8 +26,7 @@ use ossc_flow::CircuitBreaker;
 
 /// Delay before a node that joins a running cluster may own blocks. It lets all nodes learn of the new node first.
 pub(super) const JOIN_DELAY: Duration = Duration::from_millis(1500);
-/// Maximum number of nodes in the table. Real clusters stay far below it, because the gossip protocol by which nodes
-/// find each other does not scale that far.
+/// Maximum number of nodes in the table. Real clusters stay far below it, because each node polls all others.
 const MAX_NODES: u16 = 1 << 15;
 /// Number of corrupt blocks after which a peer is quarantined, which means that no more blocks are taken from it. The
 /// limit is above 1, because a single corrupt block may be the fault of the network.

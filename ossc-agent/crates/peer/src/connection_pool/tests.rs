@@ -10,40 +10,32 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::server::receive_body;
 use crate::{Security, TlsFiles, ca};
 
 #[tokio::test]
 async fn bodies_arrive_whole_on_one_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = listener.local_addr().unwrap();
-    // Accepts one connection only, and sends each message back in one write with the head of the reply.
+    let lengths = [10, 3 * SMALL_PIECE + 1, 5000, 10];
+    let content = |length| (0..=250).cycle().take(length).collect::<Vec<u8>>();
+    // Accepts one connection only, and sends each body twice, in one write with the head of the reply.
     let server = async {
         let mut stream = MaybeTlsStream::Plain(listener.accept().await.unwrap().0);
         let mut received = BytesMut::new();
-        while let Some(request) =
-            stream.receive_head(&mut received, HEAD_ROOM, protocol::parse_request).await.unwrap()
-        {
-            let protocol::RequestKind::Gossip(length, _) = request.kind else { panic!("another request") };
+        for length in lengths.into_iter().flat_map(|length| [length, length]) {
+            stream.receive_head(&mut received, HEAD_ROOM, protocol::parse_request).await.unwrap().unwrap();
             let headers = [("content-length", length.to_string())];
             let mut reply = protocol::response_head(200, &headers).into_bytes();
-            reply.extend(receive_body(&mut stream, &mut received, length).await.unwrap());
+            reply.extend(content(length));
             stream.write_all(&reply).await.unwrap();
         }
     };
     let client = async {
         let name: Name = "n".parse().unwrap();
         let pool = Arc::new(ConnectionPool::new(Arc::new(Auth::Insecure), name.clone(), name, Vec::new()));
-        let headers = [("x-ossc-address", to.to_string())];
-        for length in [10, 3 * SMALL_PIECE + 1, 5000, 10] {
-            let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
-            let request = OutgoingRequest {
-                to,
-                line: "POST /v2/gossip",
-                headers: &headers,
-                body: &sent,
-                wait: Duration::ZERO,
-            };
+        for length in lengths {
+            let sent = content(length);
+            let request = OutgoingRequest::get(to, "GET /v2/order", Duration::ZERO);
             let (_, mut body) = pool.send(request).await.unwrap();
             let mut file = Collected::default();
             // Some of the bytes arrive with the head.

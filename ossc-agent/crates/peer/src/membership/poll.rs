@@ -1,7 +1,6 @@
 //! Asks another node which blocks of the model it has.
 //!
-//! Nodes that load the same model are the *members* of a cluster, and fetch blocks from each other. A *poll* is the
-//! request `GET /v2/have` to one member. The caller decides whom to poll, and when.
+//! The request is `GET /v2/have`. [`crate::membership`] decides whom to poll, and when.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
