@@ -128,11 +128,11 @@ impl PeerReport {
         let PeerStats { bytes, requests } = self.stats;
         tracing::info!(
             event = "peer_stats_reported",
-            own = bytes.owner,
-            stand_in = bytes.backup,
-            escape = bytes.fallback,
-            alone = bytes.no_peers,
-            again = bytes.refetch,
+            owner = bytes.owner,
+            backup = bytes.backup,
+            fallback = bytes.fallback,
+            no_peers = bytes.no_peers,
+            refetch = bytes.refetch,
             peers = bytes.received,
             served = bytes.served,
             asked_owner = requests.owner,

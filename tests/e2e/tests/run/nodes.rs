@@ -263,7 +263,7 @@ fn a_node_with_one_new_shard_takes_the_other_from_three_old_nodes() -> anyhow::R
     machine.site.origin().server().put(&key, Object::synthetic(7, 16 * MIB));
     let (newer, sent) = start_and_read(&machine, &node(&machine, 3))?;
     let stats = newer.wait_for("peer_stats_reported")?;
-    ensure!(stats.line().contains(r#""escape":0,"#) && sent < 32 * MIB, "{sent}: {}", stats.line());
+    ensure!(stats.line().contains(r#""fallback":0,"#) && sent < 32 * MIB, "{sent}: {}", stats.line());
     end(&machine, nodes.into_iter().chain([newer]))
 }
 

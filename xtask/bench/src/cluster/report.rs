@@ -15,11 +15,11 @@ const DIRECTORY: &str = "docs/bench";
 
 /// Counters of the agents in bytes, and their names in the report.
 const BYTE_COUNTERS: [(&str, &str); 6] = [
-    ("own", "owner"),
-    ("stand_in", "backup"),
-    ("escape", "fallback"),
-    ("alone", "no peers"),
-    ("again", "refetched"),
+    ("owner", "owner"),
+    ("backup", "backup"),
+    ("fallback", "fallback"),
+    ("no_peers", "no peers"),
+    ("refetch", "refetched"),
     ("peers", "from peers"),
 ];
 /// Counters of requests and responses.
