@@ -1,8 +1,7 @@
 //! The settings for sharing a download with other nodes, as users write them.
 //!
-//! Nodes that load the same model, called *peers*, can fetch its blocks from each other instead of from the object
-//! store. These settings are a part of `Flags`. The module `peers` checks them, and turns them into the configuration
-//! of a node.
+//! [Peers](ossc_peer) can fetch a model's blocks from each other instead of from the object store. These settings are a
+//! part of `Flags`. The module `peers` checks them, and turns them into the configuration of a node.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;

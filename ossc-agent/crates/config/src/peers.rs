@@ -1,7 +1,7 @@
 //! Validates the settings for sharing blocks with other nodes, and builds a `peer::Config`.
 //!
-//! Nodes that load the same model (*peers*) can fetch its blocks from each other instead of from the store. A node
-//! first contacts its *seeds*, the peers whose addresses are in the settings.
+//! Sharing lets [peers](ossc_peer) fetch a model's blocks from each other instead of from the store. A node first
+//! contacts the seeds in its settings.
 //!
 //! Sharing is off unless `--peers-listen` sets an address, or a shared key is given ([`has_key`]).
 
