@@ -1,8 +1,8 @@
 //! An open connection that sends requests and receives responses with few wake-ups.
 //!
-//! The connection leads to an object store or to another node. A response consists of a *head* (its status line and
-//! headers) and a body, which may be gigabytes long. Waking the task for each packet would cost much CPU time. So the
-//! body is received in *pieces* of many packets, and the kernel wakes the task only once a piece has arrived.
+//! The connection leads to an object store or to another node. A response consists of a head and a body, which may be
+//! gigabytes long. Waking the task for each packet would cost much CPU time. So the body is received in pieces of many
+//! packets, and the kernel wakes the task only once a piece has arrived.
 
 use std::error::Error;
 use std::io;
