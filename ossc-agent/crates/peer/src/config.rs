@@ -1,7 +1,7 @@
 //! Holds the settings with which nodes share the blocks of a model.
 //!
-//! If many nodes download the same model, each node reads only a part from the object store. It gets the rest from the
-//! other nodes, its *peers*. A node finds its peers by first contacting some known nodes, the *seeds*.
+//! If many nodes download the same model, each node reads only a part from the object store. It gets the rest from its
+//! peers. A node finds its peers by first contacting some known nodes, the *seeds*.
 //!
 //! The crate `config` fills in these settings from flags, environment variables and the configuration file.
 

@@ -1,12 +1,10 @@
 //! Sends HTTP requests to peers, and keeps the connections open for reuse.
 //!
-//! Peers are the other nodes (machines) that load the same model. Nodes ask each other for blocks of the model's files.
-//! A connection carries one request at a time. The *head* of a reply, its status line and headers, is returned first,
-//! and the caller then receives the body piece by piece.
+//! A connection carries one request at a time. The head of a reply is returned first, and the caller then receives the
+//! body piece by piece.
 //!
-//! If nodes have several network interfaces, a peer is reachable over several *paths*. A path is a pair of a local
-//! interface and one address of the peer. Each request holds a `PathLease` on its path, and reports success or failure
-//! to that lease.
+//! If nodes have several network interfaces, a peer is reachable over several [paths](self::paths). Each request holds
+//! a `PathLease` on its path, and reports success or failure to that lease.
 //!
 //! Timeouts are short, because a healthy node on the same network answers at once, and another node can be asked
 //! instead.

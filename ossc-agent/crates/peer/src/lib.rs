@@ -1,16 +1,14 @@
 //! Lets the nodes that load the same model fetch its blocks from each other.
 //!
-//! Without this crate, each node would read the whole model from the *origin*, which is the store that holds the model.
-//! With it, each block has one *owner* among the nodes. The owner reads the block from the origin, and the other nodes
-//! (its *peers*) get the block from the owner or from each other.
+//! Without this crate, each node would read the whole model from the store, which the code calls the *origin*. With it,
+//! each block has one owner among the nodes. The owner reads the block from the origin, and the other nodes (its
+//! *peers*) get the block from the owner or from each other.
 //!
-//! On each node, the *agent* (the process that loads the model) starts the exchange. The node first contacts its
-//! *seeds*, which are the configured addresses of other nodes. This search for peers is called *discovery*. Then the
-//! crate `fetch` asks which block to fetch next, and receives either the bytes from a peer, or permission to read the
-//! origin. Blocks come first if a *reader* (a program that reads the model) is waiting for them.
+//! On each node, the agent starts the exchange. The node first contacts its seeds to discover its peers. Then the crate
+//! `fetch` asks which block to fetch next, and receives either the bytes from a peer, or permission to read the origin.
+//! Blocks come first if a reader is waiting for them.
 //!
-//! A node that has the complete model can keep serving it, as a *seeder*. Despite the name, a seeder need not be a
-//! seed.
+//! A node that has the complete model can keep serving it, as a seeder. Despite the name, a seeder need not be a seed.
 //!
 //! `scheduler`, `piece_picker`, `block_lookup` and `request_policy` make all decisions, and do no I/O. The I/O is done
 //! by `connection_pool`, `server`, `membership` and `auth`.
@@ -394,8 +392,7 @@ impl Peers {
 
     /// Asks for permission to hedge `bytes` of a block, and charges them to the budget for hedging if it is granted.
     ///
-    /// To *hedge* is to read a waiting reader's bytes from the origin, although the whole block is already being
-    /// fetched.
+    /// A hedge reads a waiting reader's bytes from the origin, although the whole block is already being fetched.
     #[must_use]
     pub fn try_hedge(&self, block: BlockId, bytes: u64) -> bool {
         self.inner.scheduler().try_hedge(block, bytes, Instant::now())

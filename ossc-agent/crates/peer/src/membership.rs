@@ -1,7 +1,7 @@
 //! Finds the nodes that load the same model, and polls them for their blocks.
 //!
 //! The nodes that load one model together form a *job*. Each node is a *member*, identified by its address. This node
-//! regularly *polls* the members, which means that it asks them which blocks they have. The answers go to the scheduler.
+//! regularly polls the members for their blocks. The answers go to the scheduler.
 //!
 //! The same polls are the only way in which members find each other:
 //!
@@ -264,8 +264,8 @@ impl Membership {
 
     /// Whether to poll at the short interval.
     ///
-    /// This is the case early in the discovery of a small cluster, and while this node is *draining*. A draining node
-    /// is about to stop, and no longer reads blocks from the store for other nodes.
+    /// This is the case early in the discovery of a small cluster, and while this node is draining. A draining node is
+    /// about to stop, and no longer reads blocks from the store for other nodes.
     fn needs_fast_polls(&self) -> bool {
         let is_starting = self.context.discovered.get().is_none()
             && self.began.elapsed() < DISCOVERY_TIMEOUT

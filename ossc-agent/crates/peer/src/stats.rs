@@ -1,8 +1,5 @@
 //! Statistics of the peer exchange during one load.
 //!
-//! Nodes that load the same model are *peers*, and send each other *blocks* (pieces of files). Each block has an
-//! *owner*: the node that should read the block from the *origin*, the store that the model comes from.
-//!
 //! The statistics show how much a node read from the origin, and why. They also show how much came from peers, and how
 //! often peers gave each kind of answer.
 //!

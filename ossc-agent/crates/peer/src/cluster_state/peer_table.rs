@@ -1,9 +1,6 @@
 //! Tracks the nodes of the cluster, and which of them can be asked for blocks.
 //!
-//! Several nodes download ("load") the same model in blocks. Each block should be read only once from the store that
-//! the model comes from, the *origin*. So one node *owns* the block and reads it, and the other nodes ask their peers
-//! for it. This node *polls* each peer regularly. The peer answers with an *announcement*, which lists the blocks that
-//! it has.
+//! This node polls each peer regularly. The peer answers with an *announcement*, which lists the blocks that it has.
 //!
 //! If a peer sends too slowly, this node *avoids* it: the peer gets no requests for a while. A node that is about to
 //! stop, or that most peers avoid, is *draining*. A draining node still serves its blocks, but owns none.
@@ -333,8 +330,8 @@ impl PeerTable {
     /// Returns this node's share, from 0 to 1, of the cluster's rate limit for the origin.
     ///
     /// The limit is divided by weight among all live nodes that still lack blocks. Nodes that load other models count
-    /// too. A draining peer leaves its blocks to other nodes, and so does a very slow peer (a *straggler*). Such a peer
-    /// does not count while it receives nothing from the origin.
+    /// too. A draining peer leaves its blocks to other nodes, and so does a straggler. Such a peer does not count while
+    /// it receives nothing from the origin.
     pub(crate) fn origin_share(&self, is_straggler: impl Fn(NodeIndex) -> bool) -> f64 {
         let own_weight = self[NodeIndex::ME].weight;
         let is_idle = |index, node: &Node| {
