@@ -8,9 +8,8 @@
 //! Each line has a field `event` for programs that read the log. Its value is the stable name of what happened. Plain
 //! text omits the field, because the message says the same.
 //!
-//! A *hint* is the advice at the end of a message, after `; hint: `. In plain text on standard error, each hint gets a
-//! line of its own. The error that ends a command is printed there without a time and a level. In a log file and in
-//! JSON, each event takes exactly one line.
+//! In plain text on standard error, each [hint](ossc_base::hint) gets a line of its own. The error that ends a command
+//! is printed there without a time and a level. In a log file and in JSON, each event takes exactly one line.
 
 use std::error::Error;
 use std::fmt::{self, Debug};
@@ -74,13 +73,13 @@ pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<
     let subscriber = builder.fmt_fields(TextFields(Hints::Below)).event_format(Lines::Brief).finish();
     subscriber
         .with(Targets::new().with_default(Level::WARN).with_targets(shown).with_targets(hidden))
-        // The load also works without the kernel lock, an eBPF safeguard, so hide that warning too.
+        // The load also works without the kernel lock, so hide that warning too.
         .with(filter_fn(move |metadata| !is_retry(metadata) && metadata.name() != "kernel_lock_missing"))
         .init();
     Ok(None)
 }
 
-/// Like [`start`], for the keeper, the process that blocks readers while the agent restarts.
+/// Like [`start`], for the keeper.
 ///
 /// The keeper receives no signal after a log rotation, so it reopens the file by itself.
 pub(super) fn start_auto_reopen(log: &Log) -> Result<(), agent::Error> {
