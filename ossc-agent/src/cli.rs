@@ -13,6 +13,7 @@ mod connector;
 mod csi;
 mod doctor;
 mod download;
+mod elevate;
 mod exit;
 mod help;
 mod hide;
@@ -247,7 +248,7 @@ impl CliCommand {
     fn run(self) -> Exit {
         match self {
             Self::Run(run) => run.run(),
-            Self::Elevate => run::elevate(),
+            Self::Elevate => elevate::run(),
             Self::RunHelper(helper) => helper.run(),
             Self::Download(download) => download.run(),
             Self::Cache(cache) => cache.run(),

@@ -12,9 +12,11 @@
 //!   hint: advice
 //! ```
 
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{ErrorKind, Write as _, stderr, stdout};
 
+use crate::error::{is_secret_name, without_secret};
 use ossc_base::hint::Message;
 use ossc_base::text::escape_control;
 use ossc_config::Environment;
@@ -81,4 +83,26 @@ pub(super) fn print_all(text: impl AsRef<[u8]>) -> std::io::Result<()> {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         written => written,
     }
+}
+
+/// Quotes the words for a shell, and hides their secrets.
+pub(super) fn shell_words(words: &[OsString]) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
+    let mut follows_secret_option = false;
+    let mut quoted = Vec::new();
+
+    for word in words {
+        let word = without_secret(&word.to_string_lossy());
+        let is_secret_value = follows_secret_option;
+        follows_secret_option = word.starts_with('-') && is_secret_name(&word);
+
+        if is_secret_value {
+            quoted.push("...".to_owned());
+        } else if !word.is_empty() && word.chars().all(is_plain) {
+            quoted.push(word);
+        } else {
+            quoted.push(format!("'{}'", word.replace('\'', r"'\''")));
+        }
+    }
+    quoted.join(" ")
 }

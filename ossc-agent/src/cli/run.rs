@@ -32,7 +32,6 @@ use crate::run::model::Model;
 use crate::run::preload::library::LdPreload;
 use crate::run::ways::sudo::request;
 use crate::run::{readahead, sidecar};
-use crate::sudo;
 use ossc_base::env_vars::{OSSC_FROM, OSSC_SIDECAR_LOCK};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, Environment, Flags, Log, ModelSettings, Subcommand};
@@ -42,7 +41,7 @@ use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
 pub(super) use self::helper::Helper;
-pub(super) use self::hints::{shell_words, suggest_for, suggest_without_privileges};
+pub(super) use self::hints::{suggest_for, suggest_without_privileges};
 
 /// Arguments of `ossc-agent run`.
 #[derive(Debug, Args)]
@@ -269,26 +268,5 @@ fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -
             exit::from_error(&error)
         }
         result => report_outcome(result, log_on_stderr),
-    }
-}
-
-/// Runs `ossc-agent elevate`, the process that sudo starts for `run --sudo` and for `trace`.
-pub(super) fn elevate() -> Exit {
-    let served = match sudo::connect() {
-        // `execute` replaces this process, so it returns only an error. The empty `match` converts the success type,
-        // which has no values.
-        Ok(Some((sudo::Task::Run, socket))) => request::execute(socket).map(|never| match never {}),
-        Ok(Some((sudo::Task::Trace, socket))) => super::trace::serve(socket),
-        Ok(None) => Ok(()),
-        Err(error) => Err(error),
-    };
-
-    match served {
-        Ok(()) => Exit::SUCCESS,
-        Err(source) => exit::from_system_error(
-            "take over the task of the process that started sudo",
-            source,
-            exit::NO_LOG_ON_STDERR,
-        ),
     }
 }

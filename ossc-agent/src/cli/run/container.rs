@@ -9,7 +9,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use super::hints::shell_words;
+use crate::cli::message::shell_words;
 use ossc_base::command_line::program_name;
 use ossc_config::{Environment, has_known_engine};
 

@@ -8,8 +8,8 @@ use clap::error::{ContextKind, ContextValue};
 
 use crate::agent::Error;
 use crate::cli::exit::{self, Exit};
-use crate::cli::message::print_hint;
-use crate::error::{is_secret_name, without_secret};
+use crate::cli::message::{print_hint, shell_words};
+use crate::error::without_secret;
 
 /// Reports an error from parsing the arguments, and returns the exit status.
 ///
@@ -165,26 +165,4 @@ pub(super) fn suggest_for_missing_program(error: &Error, arguments: &[OsString])
         }
     };
     print_hint(format_args!("{advice}: ossc-agent {}", shell_words(&words)));
-}
-
-/// Quotes the words for a shell, and hides their secrets.
-pub(in crate::cli) fn shell_words(words: &[OsString]) -> String {
-    let is_plain = |letter: char| letter.is_alphanumeric() || "-_./:=@,+%".contains(letter);
-    let mut follows_secret_option = false;
-    let mut quoted = Vec::new();
-
-    for word in words {
-        let word = without_secret(&word.to_string_lossy());
-        let is_secret_value = follows_secret_option;
-        follows_secret_option = word.starts_with('-') && is_secret_name(&word);
-
-        if is_secret_value {
-            quoted.push("...".to_owned());
-        } else if !word.is_empty() && word.chars().all(is_plain) {
-            quoted.push(word);
-        } else {
-            quoted.push(format!("'{}'", word.replace('\'', r"'\''")));
-        }
-    }
-    quoted.join(" ")
 }

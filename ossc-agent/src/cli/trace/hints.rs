@@ -5,8 +5,7 @@ use std::path::Path;
 
 use nix::unistd::geteuid;
 
-use crate::cli::message::print_message;
-use crate::cli::run::shell_words;
+use crate::cli::message::{print_message, shell_words};
 use ossc_config::Environment;
 use ossc_trace::{Config, Outcome};
 
