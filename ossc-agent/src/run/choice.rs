@@ -1,43 +1,25 @@
 //! Chooses how `ossc-agent run` makes a program wait for its model.
 //!
-//! `run`, the *launcher*, starts a program such as vLLM, if possible while the model is still downloading. The program
-//! must then be kept from reading missing bytes. There are three mechanisms:
+//! A program that starts during the download must not read missing bytes. [`Way`] lists the four ways to prevent that.
 //!
-//! - The *library* is loaded into the program with `LD_PRELOAD`, and makes the program's calls wait.
-//! - An *agent* is a privileged process that makes the kernel block the program's reads.
-//! - The *locks* are the lock files of Hugging Face's client library. The client waits for such a lock before it
-//!   downloads a file itself.
-//!
-//! The choice has no side effects. It depends on the [`Facts`] about the command and the machine. It may also depend on
-//! the *plan*, which the launcher makes by listing the files in the model's source.
+//! The choice has no side effects. It depends on the [`Facts`] about the command and the machine, and sometimes on the
+//! [`PlanFacts`], for which the source must be listed.
 //!
 //! "The table of starts" in docs/reference/run.md describes the choice, and a test compares that table with this code.
 
 use ossc_config::HubClient;
 
-/// A way to start the program.
+/// How the program waits for its model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
-    /// A helper process downloads, and the program waits in the library.
-    Library,
-    /// The launcher becomes an agent, and the program waits in the kernel.
-    Agent,
-    /// sudo starts an agent, and the program waits in the kernel.
-    Sudo,
-    /// A helper process holds the locks while it downloads, so the hub's client in the program waits.
+    /// The hub's client in the program waits at its own lock files, which ossc holds while it downloads.
     Locks,
-    /// The launcher downloads before it starts the program.
+    /// The program's calls wait in ossc's library, which it gets through `LD_PRELOAD`.
+    Library,
+    /// An agent makes the program's reads wait in the kernel. [`Privileges`] says where that agent runs.
+    Kernel,
+    /// The program does not wait, because it starts when nothing is left for this `run` to download.
     DownloadFirst,
-    /// Another user is loading the hub's model, so the launcher loads nothing.
-    Join,
-    /// The launcher checks the local files, and sends no request.
-    LocalFiles,
-}
-
-impl Way {
-    pub(super) fn has_agent(self) -> bool {
-        matches!(self, Self::Agent | Self::Sudo)
-    }
 }
 
 /// How the launcher gets the privileges of an agent.
@@ -88,16 +70,16 @@ pub(super) struct PlanFacts {
     pub(super) has_only_layers: bool,
 }
 
-/// The ways to try, in order. If none of them works, the launcher chooses again without privileges.
-pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
-    let fallback = facts.way_without_library();
+/// Returns the best way. If that way turns out to be unavailable, the launcher corrects the facts and chooses again.
+pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Way {
     if facts.is_library_certain() {
-        return vec![Way::Library, fallback];
+        return Way::Library;
     }
 
-    let Some(plan) = plan else { return vec![fallback] };
-    if !facts.needs_plan() {
-        return vec![fallback];
+    let other_way = facts.way_without_library();
+    let Some(plan) = plan else { return other_way };
+    if !facts.may_use_library() {
+        return other_way;
     }
 
     // For a model on the disk, the library helps only if the program would otherwise wait for the whole download. With
@@ -105,7 +87,7 @@ pub(super) fn choose(facts: &Facts, plan: Option<PlanFacts>) -> Vec<Way> {
     // file under its name at once. That is impossible if earlier weights have those names, or if the names are unknown.
     let starts_sooner = facts.would_wait_for_download() && !plan.has_earlier_weights && !plan.has_only_layers;
 
-    if plan.fills_memory || starts_sooner { vec![Way::Library, fallback] } else { vec![fallback] }
+    if plan.fills_memory || starts_sooner { Way::Library } else { other_way }
 }
 
 impl Facts {
@@ -141,34 +123,29 @@ impl Facts {
             Way::Locks => self.may_fill_memory,
             // The library avoids the wait, but cannot load into a directory that another user is filling.
             Way::DownloadFirst => !self.has_other_user,
-            Way::Library | Way::Agent | Way::Sudo | Way::Join | Way::LocalFiles => false,
+            Way::Library | Way::Kernel => false,
         }
     }
 
     /// The best way other than [`Way::Library`].
-    pub(super) fn way_without_library(&self) -> Way {
-        let unprivileged = self.unprivileged_way();
+    fn way_without_library(&self) -> Way {
+        let has_locks = self.client == HubClient::Locking && !self.has_nothing_to_load();
         // The locks are preferred even if the user allows an agent. With locks, the hub's client returns only the paths of
         // complete files. So the program is safe even if the downloading process exits early.
-        let locks_suffice = unprivileged == Way::Locks && !self.needs_more_than_locks;
+        let locks_suffice = has_locks && !self.needs_more_than_locks;
 
-        match self.privileges {
-            Privileges::Own if !locks_suffice => Way::Agent,
-            Privileges::Sudo if !locks_suffice => Way::Sudo,
-            Privileges::Own | Privileges::Sudo | Privileges::None => unprivileged,
-        }
-    }
-
-    fn unprivileged_way(&self) -> Way {
-        if self.is_offline {
-            Way::LocalFiles
-        } else if self.has_other_user && self.client.is_online() {
-            Way::Join
-        } else if self.client == HubClient::Locking {
+        if self.privileges != Privileges::None && !locks_suffice {
+            Way::Kernel
+        } else if has_locks {
             Way::Locks
         } else {
             Way::DownloadFirst
         }
+    }
+
+    /// Whether the start is offline, or the program's hub client fetches whatever another user's load leaves out.
+    pub(super) fn has_nothing_to_load(&self) -> bool {
+        self.is_offline || (self.has_other_user && self.client.is_online())
     }
 }
 

@@ -1,14 +1,8 @@
 //! Provides the model for `ossc-agent run PROGRAM`, and then starts the program.
 //!
-//! The process that the user starts is the *launcher*. It must keep the program from reading bytes that have not
-//! arrived yet. Each method for this is a [`Way`], for example:
-//! - An *agent*, a privileged downloader, makes the program's reads wait in the kernel.
-//! - A *library* in `LD_PRELOAD` makes the program's calls wait.
-//! - The download finishes before the program starts.
-//!
-//! The module `choice` lists the possible ways in order, and [`Launcher::provide`] tries one after the other. With an
-//! agent, the launcher stays the program's parent. Otherwise the launcher executes the program, which therefore keeps
-//! the launcher's process id.
+//! [`Launcher::provide`] chooses a [`Way`] for the program to wait, and chooses again if that way is unavailable. With
+//! an agent, the launcher stays the program's parent. Otherwise the launcher executes the program, which therefore
+//! keeps the launcher's process id.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -16,7 +10,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use super::abandoned_load::withdraw_abandoned_load;
-use super::choice::{self, Privileges, Way};
+use super::choice::{self, Facts, PlanFacts, Privileges, Way};
 use super::job::{Helpers, Task};
 use super::model::Model;
 use super::preload::connector;
@@ -39,7 +33,7 @@ use ossc_sys::start_state;
 /// Why the second model of a command gets neither an agent nor the library.
 const FIRST_MODEL_ONLY: &str = "reads can wait in the kernel only for the first model";
 
-/// The settings with which `run` provides the models of one program, and starts that program.
+/// The `run` process that the user starts. It provides the models of one program, and starts that program.
 pub(crate) struct Launcher<'a> {
     pub(crate) flags: &'a Flags,
     pub(crate) environment: &'a Environment,
@@ -150,7 +144,7 @@ impl Launcher<'_> {
 
     /// Plans the load of a model, and tries the ways that the plan allows until one works.
     fn provide(&self, model: &mut Model, means: Means<'_>) -> Result<Next, Error> {
-        let Means { mut privileges, ld_preload, agent_options, no_agent } = means;
+        let Means { privileges, ld_preload, agent_options, no_agent } = means;
 
         // A new directory normally starts with hard links to the equal files of other versions. It stays empty if an
         // agent will mount a tmpfs on it.
@@ -167,51 +161,46 @@ impl Launcher<'_> {
         // The warnings and the cleanup below happen once, before the first way that has no agent.
         let mut is_first_without_agent = true;
 
-        // The loop repeats only if every way was unavailable: no agent could start, or the download had to wait for
-        // another load. The next iteration plans again, without privileges.
+        let can_preload = reasons.obstacle.is_none();
+        let (mut facts, mut plan) = survey(model, privileges, can_preload)?;
+
         loop {
-            let facts = facts::collect(&model.config, privileges, reasons.obstacle.is_none());
-            let plan = if facts.needs_plan() { model.plan()? } else { None };
-
-            for way in choice::choose(&facts, plan) {
-                if !way.has_agent() && is_first_without_agent {
-                    is_first_without_agent = false;
-                    warnings::warn_about_options(&model.config, agent_options, &facts, plan, &reasons);
-                    // Keep the program from reading the incomplete files of a load that was abandoned. `Some` means
-                    // that this user cannot load the model, but the program can fetch it itself.
-                    if let Some(cause) = withdraw_abandoned_load(&model.config)? {
-                        return Ok(start_alone(&model.config, &cause.to_string()));
-                    }
-                }
-
-                let why_download_first = reasons.for_download_first(&facts, plan);
-                match self.attempt(way, model, ld_preload, &why_download_first)? {
-                    Attempt::Ready(variables) => return Ok(Next::Execute(variables)),
-                    Attempt::Finished(outcome) => return Ok(Next::Exit(outcome)),
-                    Attempt::Failed(error) => return after_error(&model.config, error),
-                    Attempt::Exited(status) => return Ok(after_exit(&model.config, status)),
-                    Attempt::Unavailable(reason) => reasons.record(way, reason),
+            let way = choice::choose(&facts, plan);
+            if way != Way::Kernel && is_first_without_agent {
+                is_first_without_agent = false;
+                warnings::warn_about_options(&model.config, agent_options, &facts, plan, &reasons);
+                // Keep the program from reading the incomplete files of a load that was abandoned. `Some` means that
+                // this user cannot load the model, but the program can fetch it itself.
+                if let Some(cause) = withdraw_abandoned_load(&model.config)? {
+                    return Ok(start_alone(&model.config, &cause.to_string()));
                 }
             }
-            privileges = Privileges::None;
-        }
-    }
 
-    fn attempt(
-        &self,
-        way: Way,
-        model: &mut Model,
-        ld_preload: LdPreload,
-        why_download_first: &str,
-    ) -> Result<Attempt, Error> {
-        match way {
-            Way::Library => ways::library::start(model, ld_preload, &self.helpers),
-            Way::Agent => ways::agent::start(model, self.log_file.clone()),
-            Way::Sudo => ways::sudo::start(model, self.is_source_error),
-            Way::Locks => Ok(ways::locks::start(model, &self.helpers)),
-            Way::DownloadFirst => Ok(ways::download_first::start(model, why_download_first)),
-            Way::Join => Ok(ways::local_files::join(&model.config)),
-            Way::LocalFiles => ways::local_files::start(&model.config),
+            let attempt = match way {
+                Way::Locks => ways::locks::start(model, &self.helpers),
+                Way::Library => ways::library::start(model, ld_preload, &self.helpers)?,
+                Way::Kernel if facts.privileges == Privileges::Sudo => {
+                    ways::sudo::start(model, self.is_source_error)?
+                }
+                Way::Kernel => ways::kernel::start(model, self.log_file.clone())?,
+                Way::DownloadFirst => {
+                    ways::download_first::start(model, &facts, &reasons.for_download_first(&facts, plan))?
+                }
+            };
+            match attempt {
+                Attempt::Ready(variables) => return Ok(Next::Execute(variables)),
+                Attempt::Finished(outcome) => return Ok(Next::Exit(outcome)),
+                Attempt::Failed(error) => return after_error(&model.config, error),
+                Attempt::Exited(status) => return Ok(after_exit(&model.config, status)),
+                Attempt::Unavailable(reason) => reasons.record(way, reason),
+            }
+
+            if way == Way::Library {
+                facts.can_preload = false;
+            } else {
+                // No agent could start, or the download had to wait for another load, which has changed the directory.
+                (facts, plan) = survey(model, Privileges::None, can_preload)?;
+            }
         }
     }
 
@@ -242,6 +231,17 @@ impl Launcher<'_> {
         // If the timer cannot start, the only loss is the log line that reports when the program is ready.
         self.helpers.start(Task::Time { folder: folder.into(), began_ns: self.began_ns }).ok();
     }
+}
+
+/// Collects what the choice depends on. Lists the source only if the choice needs that.
+fn survey(
+    model: &mut Model,
+    privileges: Privileges,
+    can_preload: bool,
+) -> Result<(Facts, Option<PlanFacts>), Error> {
+    let facts = facts::collect(&model.config, privileges, can_preload);
+    let plan = if facts.needs_plan() { model.plan()? } else { None };
+    Ok((facts, plan))
 }
 
 /// Whether the program can get its model without ossc: through a hub's client, or from the URL in its command.

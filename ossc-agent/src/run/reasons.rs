@@ -49,7 +49,7 @@ pub(super) struct Reasons {
 impl Reasons {
     /// Records why a way has turned out to be unavailable.
     pub(super) fn record(&mut self, way: Way, reason: String) {
-        if way.has_agent() {
+        if way == Way::Kernel {
             self.no_agent = NoAgent::Because(reason);
         } else {
             self.refusal = Some(reason);

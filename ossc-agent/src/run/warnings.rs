@@ -3,7 +3,7 @@
 //! Some options need an agent, which runs as root. Without root, `run` may preload a library into the program, and
 //! download the model in the background. That combination provides only some of the agent's features.
 
-use super::choice::{Facts, PlanFacts, Way};
+use super::choice::{Facts, PlanFacts};
 use super::reasons::{NoAgent, Reasons};
 use crate::agent::RUN_TARGET;
 use ossc_config::{Config, Flags};
@@ -53,8 +53,7 @@ pub(super) fn warn_about_options(
 ) {
     // The library is not used if the program cannot preload it, if another user is loading the model, or if only local
     // files are used.
-    let lacks_library =
-        !facts.can_preload || facts.has_other_user || facts.way_without_library() == Way::LocalFiles;
+    let lacks_library = !facts.can_preload || facts.has_other_user || facts.is_offline;
 
     if config.in_memory && lacks_library {
         warn_in_memory_ignored(&explain(reasons.obstacle, &reasons.no_agent));

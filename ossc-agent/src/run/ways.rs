@@ -1,11 +1,10 @@
-//! The ways in which a program can start on its model, one in each file.
+//! Starts the program in each [`Way`](super::choice::Way), one in each file.
 //!
-//! `choice` decides which of them the launcher tries. None of them decides what happens after a failure.
+//! `sudo` is the kernel's way with the agent in another process. No way decides what happens after its failure.
 
-pub(super) mod agent;
 pub(super) mod attempt;
 pub(super) mod download_first;
+pub(super) mod kernel;
 pub(super) mod library;
-pub(super) mod local_files;
 pub(crate) mod locks;
 pub(crate) mod sudo;

@@ -103,11 +103,11 @@ impl Start {
 fn the_first_way_is_the_one_in_the_manual() {
     for start in Start::all() {
         let (facts, plan) = start.facts();
-        let way = choose(&facts, Some(plan))[0];
+        let way = choose(&facts, Some(plan));
 
         // An agent unpacks layers before it starts the program.
-        let starts_at_once = matches!(way, Library | Locks) || way == Agent && !plan.has_only_layers;
-        let is_in_memory = way == Library && plan.fills_memory || way == Agent;
+        let starts_at_once = matches!(way, Library | Locks) || way == Kernel && !plan.has_only_layers;
+        let is_in_memory = way == Library && plan.fills_memory || way == Kernel;
 
         let (when, files) = start.row();
         assert_eq!(is_in_memory, files.starts_with("in memory"), "{start:?}: {way:?}");
@@ -129,18 +129,18 @@ fn the_library_comes_first_only_where_it_gains_something() {
     let update = |plan| PlanFacts { has_earlier_weights: true, ..plan };
 
     for (facts, plan, expected) in [
-        (ENGINE, Some(DISK), &[Library, DownloadFirst][..]),
-        (ENGINE, Some(update(DISK)), &[DownloadFirst]),
-        (ENGINE, Some(update(MEMORY)), &[Library, DownloadFirst]),
+        (ENGINE, Some(DISK), Library),
+        (ENGINE, Some(update(DISK)), DownloadFirst),
+        (ENGINE, Some(update(MEMORY)), Library),
         // The source is down, or an agent serves the directory.
-        (ENGINE, None, &[DownloadFirst]),
-        (vllm, Some(DISK), &[Locks]),
-        (vllm, Some(MEMORY), &[Library, Locks]),
-        (llama, Some(DISK), &[DownloadFirst]),
-        (llama, Some(MEMORY), &[Library, DownloadFirst]),
-        (agent, Some(DISK), &[Agent]),
-        (agent, Some(MEMORY), &[Agent]),
-        (Facts { privileges: Privileges::Sudo, ..ENGINE }, Some(MEMORY), &[Sudo]),
+        (ENGINE, None, DownloadFirst),
+        (vllm, Some(DISK), Locks),
+        (vllm, Some(MEMORY), Library),
+        (llama, Some(DISK), DownloadFirst),
+        (llama, Some(MEMORY), Library),
+        (agent, Some(DISK), Kernel),
+        (agent, Some(MEMORY), Kernel),
+        (Facts { privileges: Privileges::Sudo, ..ENGINE }, Some(MEMORY), Kernel),
     ] {
         assert_eq!(choose(&facts, plan), expected, "{facts:?}, {plan:?}");
     }
@@ -151,29 +151,39 @@ fn without_a_plan_the_way_follows_from_the_facts() {
     use super::{HubClient as C, Privileges as P};
 
     for (privileges, client, needs_more_than_locks, is_offline, has_other_user, expected) in [
-        (P::Own, C::None, false, false, false, Agent),
-        (P::Own, C::Offline, false, false, false, Agent),
-        (P::Own, C::Online, true, false, false, Agent),
+        (P::Own, C::None, false, false, false, Kernel),
+        (P::Own, C::Offline, false, false, false, Kernel),
+        (P::Own, C::Online, true, false, false, Kernel),
         (P::Own, C::Locking, false, false, false, Locks),
-        (P::Own, C::Locking, false, true, true, Agent),
-        (P::Own, C::Locking, true, false, false, Agent),
-        (P::Sudo, C::None, false, false, false, Sudo),
+        (P::Own, C::Locking, false, true, true, Kernel),
+        (P::Own, C::Locking, true, false, false, Kernel),
+        (P::Sudo, C::None, false, false, false, Kernel),
         (P::Sudo, C::Locking, false, false, false, Locks),
-        (P::Sudo, C::Locking, false, false, true, Sudo),
-        (P::Sudo, C::Locking, true, false, false, Sudo),
+        (P::Sudo, C::Locking, false, false, true, Kernel),
+        (P::Sudo, C::Locking, true, false, false, Kernel),
         (P::None, C::Locking, true, false, false, Locks),
-        (P::None, C::Locking, false, false, true, Join),
-        (P::None, C::Locking, false, true, true, LocalFiles),
+        (P::None, C::Locking, false, false, true, DownloadFirst),
+        (P::None, C::Locking, false, true, true, DownloadFirst),
         (P::None, C::Online, false, false, false, DownloadFirst),
-        (P::None, C::Online, false, false, true, Join),
+        (P::None, C::Online, false, false, true, DownloadFirst),
         (P::None, C::None, false, false, true, DownloadFirst),
-        // The other load may be a download, whose files are not there yet.
         (P::None, C::Offline, false, false, true, DownloadFirst),
-        (P::None, C::None, false, true, false, LocalFiles),
+        (P::None, C::None, false, true, false, DownloadFirst),
     ] {
         let facts = Facts { privileges, client, needs_more_than_locks, is_offline, has_other_user, ..ENGINE };
-        assert_eq!(choose(&facts, None), [expected], "{facts:?}");
+        assert_eq!(choose(&facts, None), expected, "{facts:?}");
     }
+}
+
+#[test]
+fn another_users_load_is_awaited_unless_the_program_can_fetch_the_rest() {
+    let shared = Facts { has_other_user: true, ..ENGINE };
+    assert!(Facts { client: HubClient::Online, ..shared }.has_nothing_to_load());
+    assert!(Facts { is_offline: true, ..ENGINE }.has_nothing_to_load());
+
+    // The other load may be a download, whose files are not there yet.
+    assert!(!shared.has_nothing_to_load());
+    assert!(!Facts { client: HubClient::Offline, ..shared }.has_nothing_to_load());
 }
 
 #[test]
@@ -188,7 +198,7 @@ fn a_cached_model_for_the_disk_starts_without_a_listing() {
 fn a_first_load_into_a_folder_leaves_the_listing_to_the_helper() {
     let first = Facts { is_first_load: true, ..ENGINE };
     assert!(!first.needs_plan());
-    assert_eq!(choose(&first, None), [Library, DownloadFirst]);
+    assert_eq!(choose(&first, None), Library);
 
     // For these starts, the listing decides whether the library comes first.
     for facts in [Facts { may_have_layers: true, ..first }, Facts { client: HubClient::Online, ..first }] {
@@ -200,6 +210,6 @@ fn a_first_load_into_a_folder_leaves_the_listing_to_the_helper() {
         Facts { is_offline: true, ..first },
         Facts { privileges: Privileges::Own, ..first },
     ] {
-        assert!(!choose(&facts, None).contains(&Library), "{facts:?}");
+        assert_ne!(choose(&facts, None), Library, "{facts:?}");
     }
 }

@@ -1,13 +1,11 @@
 //! Downloads the whole model first, and starts the user's program afterwards.
 //!
-//! The *launcher*, `ossc-agent run`, has several ways to start a program that needs a model. The other ways start the
-//! program during the download. This way makes the program wait, but needs no privileges.
+//! This way works for every program and needs no privileges. Often there is nothing to download:
 //!
-//! If another process is already loading the same model, the launcher does not download:
-//!
-//! - If that process is a privileged *agent*, the program starts at once. An agent shows all files from the start, and
-//!   blocks each read until its bytes have arrived.
-//! - If it is an unprivileged download, the launcher waits for it to end, because its files appear one by one.
+//! - An offline start uses the files on the disk.
+//! - If an agent serves the same model, the program starts at once, because the agent makes its reads wait too.
+//! - If another download is running, the launcher waits for it to end, because its files appear one by one. A program
+//!   with a hub's client does not wait for another user's download.
 
 mod served_version;
 
@@ -19,6 +17,7 @@ use super::attempt::Attempt;
 use crate::agent::FirstLine;
 use crate::agent::download::{StopSignals, unless_stopped, with_monitor};
 use crate::error::{Error, LoadError};
+use crate::run::choice::Facts;
 use crate::run::model::Model;
 use crate::run::program;
 use crate::run::reasons::BUSY;
@@ -26,8 +25,9 @@ use ossc_base::Object;
 use ossc_config::{Config, HubClient};
 use ossc_load::download::DownloadObserver;
 use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
-use ossc_load::{Plan, SourceAnswer};
+use ossc_load::{Plan, Purpose, SourceAnswer};
 use ossc_modeldir::Error as DirError;
+use ossc_origin::Observers;
 use ossc_status::Terminal;
 
 /// How often to poll the other load.
@@ -39,7 +39,30 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// [`Attempt::Unavailable`], and the caller chooses a way again.
 ///
 /// `reason` explains why the program cannot start earlier. It is appended to the first log line.
-pub(in crate::run) fn start(model: &mut Model, reason: &str) -> Attempt {
+pub(in crate::run) fn start(model: &mut Model, facts: &Facts, reason: &str) -> Result<Attempt, Error> {
+    let attempt =
+        if facts.has_nothing_to_load() { use_present_files(&model.config)? } else { download(model, reason) };
+
+    // If another process is still loading the model, make it keep running for as long as the program does.
+    if let Attempt::Ready(_) = attempt {
+        program::join_load(&model.config);
+    }
+    Ok(attempt)
+}
+
+/// Starts on the local files, or on those of another user's load. Sends no request.
+fn use_present_files(config: &Config) -> Result<Attempt, Error> {
+    if config.offline {
+        let plan = ossc_load::plan(config, Purpose::LocalFiles, Observers::default());
+        ossc_load::runtime()?.block_on(plan)?.use_local_files()?;
+        FirstLine::LocalFiles.log(config);
+    } else {
+        FirstLine::OtherLoad.log(config);
+    }
+    Ok(Attempt::Ready(Vec::new()))
+}
+
+fn download(model: &mut Model, reason: &str) -> Attempt {
     // The program has not started, so the progress bar has the terminal to itself.
     Terminal::set_shared(false);
 
@@ -55,10 +78,6 @@ pub(in crate::run) fn start(model: &mut Model, reason: &str) -> Attempt {
     });
     Terminal::set_shared(true);
 
-    // If another process is still loading the model, make it keep running for as long as the program does.
-    if let Ok(Attempt::Ready(_)) = attempt {
-        program::join_load(config);
-    }
     attempt.unwrap_or_else(Attempt::Failed)
 }
 

@@ -1,10 +1,7 @@
-//! Runs the user's program while an agent downloads the model.
+//! Runs the user's program while an agent makes its reads wait in the kernel.
 //!
-//! The *agent* shows the model's files before they are complete. If the program reads bytes that are still missing, the
-//! read waits in the kernel. This is one of several ways in which `run` can start a program.
-//!
-//! The agent runs inside the `run` process (the *launcher*), which stays the program's parent. When the program exits,
-//! the agent must still be there to remove the incomplete files from view.
+//! The agent runs inside the launcher, which stays the program's parent. When the program exits, the agent must still
+//! be there to remove the incomplete files from view. A launcher without privileges uses the module `sudo` instead.
 
 use std::sync::Arc;
 
