@@ -135,7 +135,7 @@ enum CliCommand {
     #[command(hide = true)]
     Elevate,
     /// A process that `run` starts beside its program
-    #[command(hide = true, name = crate::run::job::SUBCOMMAND)]
+    #[command(hide = true, name = crate::run::loader::SUBCOMMAND)]
     RunHelper(run::Helper),
 }
 

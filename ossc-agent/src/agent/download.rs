@@ -135,15 +135,20 @@ impl StopSignals {
         Ok(Self { interrupt, terminate, received: None })
     }
 
+    /// Pauses for `duration`, or until a signal arrives. Returns whether one has arrived.
+    pub(crate) async fn arrives_within(&mut self, duration: Duration) -> bool {
+        tokio::time::timeout(duration, self.next_demand()).await.is_ok()
+    }
+
     /// Restores the original signal actions. Returns the signal that has arrived, if any. This includes a signal that
     /// arrived while the event loop was blocked.
     pub(crate) async fn finish(mut self) -> Option<Signal> {
         start_state::suspend_handlers([Signal::SIGINT, Signal::SIGTERM]).ok();
 
         // The event loop polls for signals only while it waits, so sleep briefly. Then check for a signal without
-        // waiting: the timeout expires if none is pending.
+        // waiting.
         tokio::time::sleep(Duration::from_millis(1)).await;
-        tokio::time::timeout(Duration::ZERO, self.next_demand()).await.ok();
+        self.arrives_within(Duration::ZERO).await;
         self.received
     }
 }

@@ -1,11 +1,7 @@
 //! The command line of `ossc-agent run`, and its exit status.
 //!
-//! `ossc-agent run vllm serve Qwen/Qwen3-8B` starts the user's *program*, here vLLM, and downloads its model. The
-//! process that the user starts is the *launcher*. If asked to, it uses an *agent*, a downloader that makes the
-//! program's reads wait in the kernel until their bytes arrive.
-//!
 //! ossc also starts `run` itself: through sudo to get an agent, and on behalf of its preloaded library for a program
-//! that is already running. `Caller` tells these cases apart.
+//! that is already running. [`Caller`] tells these cases apart.
 
 mod container;
 mod helper;
@@ -26,8 +22,8 @@ use crate::agent::{self, Error, FromLauncher, ListenFds};
 use crate::run::caller::{self, Caller};
 use crate::run::choice::Privileges;
 use crate::run::facts::find_privileges;
-use crate::run::job::{Helpers, Task};
 use crate::run::launch::{self, Launcher};
+use crate::run::loader::{Context, Loader, Phase};
 use crate::run::model::Model;
 use crate::run::preload::library::LdPreload;
 use crate::run::ways::sudo::request;
@@ -138,7 +134,7 @@ impl Run {
             environment: &environment,
             agent_options: agent_options(&flags).collect(),
             ld_preload: self.ld_preload,
-            helpers: Helpers { program, log, is_level_given: flags.log_level.is_some() },
+            loader: Loader::new(Context { program, log, is_level_given: flags.log_level.is_some() }),
             log_file,
             began_ns,
             is_source_error: Exit::is_source_error,
@@ -160,9 +156,9 @@ fn start_readahead(flags: &Flags, environment: &Environment) {
         return;
     }
 
-    let helpers = Helpers { program: std::process::id(), log, is_level_given: flags.log_level.is_some() };
+    let context = Context { program: std::process::id(), log, is_level_given: flags.log_level.is_some() };
     // An error is harmless: without that helper, the program only starts more slowly.
-    helpers.start(Task::ReadAhead { command: flags.command.clone() }).ok();
+    Loader::for_readahead(context).begin(Phase::ReadAhead { command: flags.command.clone() }).ok();
 }
 
 /// Stops the download of the pod's sidecar, if there is one, so that this process can continue that download.
@@ -239,7 +235,7 @@ fn run_sidecar(flags: &Flags, environment: &Environment) -> Exit {
 
 /// Runs the agent that sudo has started for the process `launcher`.
 ///
-/// Unlike the other helper processes of `run`, this agent reads the settings itself. There are two reasons: root may
+/// Unlike the loader, this agent reads the settings itself. There are two reasons: root may
 /// read a configuration file that the user cannot, and an agent restarts by executing its own command line.
 fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -> Exit {
     let config =

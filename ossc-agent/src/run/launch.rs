@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::abandoned_load::withdraw_abandoned_load;
 use super::choice::{self, Facts, PlanFacts, Privileges, Way};
-use super::job::{Helpers, Task};
+use super::loader::{Loader, Phase};
 use super::model::Model;
 use super::preload::connector;
 use super::preload::library::LdPreload;
@@ -20,7 +20,7 @@ use super::reasons::{NoAgent, Reasons};
 use super::url_cache::entries;
 use super::url_cache::placement::Contents;
 use super::ways::attempt::Attempt;
-use super::{facts, seeder, warnings, ways};
+use super::{facts, serve, warnings, ways};
 use crate::agent::{FirstLine, Outcome, RUN_VARIABLES};
 use crate::error::Error;
 use ossc_config::{Config, Environment, Flags, HubClient};
@@ -40,7 +40,7 @@ pub(crate) struct Launcher<'a> {
     /// The options on the command line that take effect only with an agent.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) ld_preload: LdPreload,
-    pub(crate) helpers: Helpers,
+    pub(crate) loader: Loader,
     pub(crate) log_file: Option<Arc<LogFile>>,
     /// When `run` started, on the monotonic clock.
     pub(crate) began_ns: u64,
@@ -119,7 +119,7 @@ impl Launcher<'_> {
         };
         let variables = match self.provide(&mut model, means)? {
             Next::Execute(variables) => {
-                seeder::start(&model, &self.helpers);
+                serve::begin(&model, &self.loader);
                 variables
             }
             Next::ExecuteAlone => Vec::new(),
@@ -150,7 +150,7 @@ impl Launcher<'_> {
         // agent will mount a tmpfs on it.
         let has_tmpfs = model.config.in_memory && privileges != Privileges::None;
         let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
-        if let Err(error) = model.choose_directory(contents, &self.helpers) {
+        if let Err(error) = model.choose_directory(contents, Some(&self.loader)) {
             // `after_error` may start the program with its original URL, which the program would then fetch. In offline
             // mode, that must not happen for the main model. The URL of an adapter is the program's own business.
             let must_fail = model.config.offline && !model.config.run.is_companion;
@@ -177,8 +177,8 @@ impl Launcher<'_> {
             }
 
             let attempt = match way {
-                Way::Locks => ways::locks::start(model, &self.helpers),
-                Way::Library => ways::library::start(model, ld_preload, &self.helpers)?,
+                Way::Locks => ways::locks::start(model, &self.loader),
+                Way::Library => ways::library::start(model, ld_preload, &self.loader)?,
                 Way::Kernel if facts.privileges == Privileges::Sudo => {
                     ways::sudo::start(model, self.is_source_error)?
                 }
@@ -204,32 +204,31 @@ impl Launcher<'_> {
         }
     }
 
-    /// Starts the helpers that accompany the program, and becomes the program. Returns only if that fails.
+    /// Begins the phases that accompany the program, and becomes the program. Returns only if that fails.
     fn execute_with_model(&self, model: &Model, mut variables: Variables) -> Error {
         let config = &model.config;
-        // The seeder is the helper process that serves the complete model to other nodes.
-        seeder::start(model, &self.helpers);
+        serve::begin(model, &self.loader);
         self.start_timer(config);
         // Let the program inherit a lock, which keeps a later start from hiding the files of this version.
         program::mark_version_in_use(config);
 
         variables.extend(config.run.variables.iter().cloned());
-        // Helpers run for as long as the program has processes. This variable lets them find these processes, including
+        // The loader runs for as long as the program has processes. This variable lets it find these processes, including
         // the workers that `ray start` leaves in the background.
         if config.peers.is_some() || config.run.is_ray_node {
-            variables.push(program::mark(self.helpers.program));
+            variables.push(program::mark(self.loader.program()));
         }
         execute(&config.command, variables)
     }
 
-    /// Starts the helper process that logs how long the program takes to become ready.
+    /// Lets the loader log how long the program takes to become ready.
     fn start_timer(&self, config: &Config) {
         // The models of a hub cache may share their blobs, so the timer looks for weights in the whole cache.
         let hub_folder = config.hub_cache.as_ref().and_then(|cache| cache.folder.parent());
         let Ok(folder) = std::path::absolute(hub_folder.unwrap_or(config.folder())) else { return };
 
         // If the timer cannot start, the only loss is the log line that reports when the program is ready.
-        self.helpers.start(Task::Time { folder: folder.into(), began_ns: self.began_ns }).ok();
+        self.loader.begin(Phase::Time { folder: folder.into(), began_ns: self.began_ns }).ok();
     }
 }
 

@@ -1,12 +1,11 @@
 //! Holds what `ossc-agent run` knows about one model before it starts the program.
 //!
-//! The *launcher* is the `run` process that the user started. To decide how to start the program, it lists the model's
-//! files in the source, such as a bucket. The download (the *load*) needs the same listing, and may run in a helper
-//! process. So the launcher keeps the source's *answer*, which is the listing or an error, and passes it on. The source
-//! is then listed only once.
+//! To decide how to start the program, the launcher lists the model's files in the source. The load needs the same
+//! listing, and may run in the loader. So the launcher keeps the [`SourceAnswer`] and passes it on. The source is then
+//! listed only once.
 
 use super::choice::PlanFacts;
-use super::job::{Helpers, LoadJob, Task};
+use super::loader::{LoadJob, Loader, Phase};
 use super::url_cache::cleaner;
 use super::url_cache::placement::{self, Contents};
 use super::url_cache::version::{self, IfIncomplete};
@@ -20,7 +19,7 @@ use ossc_load::{Plan, Purpose, SavedListing, SourceAnswer};
 
 /// A model that the program's command line names.
 pub(crate) struct Model {
-    /// The settings that are sent to the helper processes.
+    /// The settings that are sent to the loader.
     pub(super) settings: ModelSettings,
     /// The launcher's configuration.
     pub(crate) config: Config,
@@ -48,7 +47,13 @@ impl Model {
     /// Each version of such a model has its own directory in the user's cache, so the URL is listed to find the current
     /// version. `contents` says whether a new directory starts empty, or with links to equal files of other versions.
     /// Does nothing if the model's directory is already known.
-    pub(super) fn choose_directory(&mut self, contents: Contents, helpers: &Helpers) -> Result<(), Error> {
+    ///
+    /// If a `loader` is given, it removes the earlier versions as they become unused.
+    pub(super) fn choose_directory(
+        &mut self,
+        contents: Contents,
+        loader: Option<&Loader>,
+    ) -> Result<(), Error> {
         let config = &self.config;
         let Some(cache) = &config.run.url_cache else { return Ok(()) };
 
@@ -58,9 +63,11 @@ impl Model {
         let version = unless_stopped(async { Ok(listed.await?) })?;
         let chosen = placement::choose_for_program(cache, &version, contents)?;
 
-        if cleaner::has_earlier_versions(cache) {
+        if let Some(loader) = loader
+            && cleaner::has_earlier_versions(cache)
+        {
             // A failure to start the cleaner is harmless, because the next `run` then removes the earlier versions.
-            helpers.start(Task::Clean(Box::new(self.settings.clone()))).ok();
+            loader.begin(Phase::Clean(Box::new(self.settings.clone()))).ok();
         }
 
         self.settings.set_version(chosen);
@@ -131,7 +138,7 @@ impl Model {
         self.answer = None;
     }
 
-    /// The job of a helper that downloads this model.
+    /// What the loader needs to download this model.
     pub(super) fn load_job(&self) -> LoadJob {
         LoadJob { settings: Box::new(self.settings.clone()), listing: self.listing() }
     }

@@ -1,26 +1,23 @@
 //! Reports an out-of-memory (OOM) kill that happens while the model is in memory.
 //!
 //! `ossc-agent run` may keep a model in memory, which leaves less memory for the user's program. If the kernel then
-//! kills the program, the user sees no reason. So a *watcher* process logs the kill, with a hint.
+//! kills the program, the user sees no reason. So a phase of the loader, the *watcher*, logs the kill with a hint.
 //!
 //! The model consists of anonymous files (memfds). A program that maps these files keeps them in memory after the
-//! downloader has exited. So the watcher must be a process of its own. Its standard input is an inotify descriptor,
-//! which reports when the files are freed.
+//! download has ended. So the watcher lasts until inotify(7) reports that the files are freed.
 //!
 //! The watcher also updates a marker file (`ossc_load::setback`). After a kill, the marker makes the next `run` load
 //! the model to the disk. The marker holds the machine's count of kills. So the next `run` notices a kill even if the
-//! watcher was killed along with its container.
+//! loader was killed too.
 //!
-//! No watcher is needed if ossc's privileged agent serves the model. The `run` process then outlives the program, and
-//! checks for a kill itself.
+//! No watcher is needed with an agent. The launcher then outlives the program, and checks for a kill itself.
 
 use std::io;
-use std::os::fd::AsFd;
 use std::path::Path;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
-use super::job::{Helpers, Task};
+use super::loader::needs::{Need, Needs};
 use super::program::POLL_INTERVAL;
 use ossc_config::Config;
 use ossc_load::setback;
@@ -33,7 +30,7 @@ use ossc_sys::procfs;
 const EVENT_BYTES_PER_FILE: usize = 32;
 
 /// Starts the watcher of the anonymous files of `model`, before the program reads them.
-pub(super) fn start(model: &ModelFiles, helpers: &Helpers) -> io::Result<()> {
+pub(super) fn begin(model: &ModelFiles, program: u32, needs: &Needs) -> io::Result<()> {
     let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
     let mut files = 0;
     for file in model.files().iter().filter(|file| file.is_anonymous()) {
@@ -41,21 +38,22 @@ pub(super) fn start(model: &ModelFiles, helpers: &Helpers) -> io::Result<()> {
         files += 1;
     }
 
-    let model_dir = model.model_dir();
+    let model_dir = std::path::absolute(model.model_dir())?;
     // There are two counts of kills. The watcher compares the count of this cgroup, and the marker holds the count of
     // the whole machine.
-    let task =
-        Task::WatchMemory { model_dir: model_dir.into(), files, earlier_kills: OomCounter::find().kills() };
-    setback::record_memory_in_use(model_dir, OomCounter::for_machine().kills());
-    helpers
-        .start_with_input(task, inotify.as_fd())
-        .inspect_err(|_| setback::record_memory_released(model_dir))
+    let earlier_kills = OomCounter::find().kills();
+    setback::record_memory_in_use(&model_dir, OomCounter::for_machine().kills());
+
+    needs
+        .spawn("ossc-oom", Need::Output, move |_| watch(&model_dir, program, &inotify, files, earlier_kills))
+        .inspect_err(|_| setback::record_memory_released(model.model_dir()))
 }
 
 /// Runs the watcher, until the process `program` has exited or the model's files are freed.
 ///
-/// `files` is the number of those files. `earlier_kills` is the cgroup's count of kills before the program started.
-pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills: u64) {
+/// `inotify` watches those files, and `files` is their number. `earlier_kills` is the
+/// cgroup's count of kills before the program started.
+fn watch(model_dir: &Path, program: u32, inotify: &Inotify, files: usize, earlier_kills: u64) {
     let counter = OomCounter::find();
     let mut recorded_kills = None;
     let mut events = [0; 4096];
@@ -63,7 +61,7 @@ pub(crate) fn watch(model_dir: &Path, program: u32, files: usize, earlier_kills:
 
     loop {
         // The read fails if no event is pending.
-        let event_bytes = nix::unistd::read(io::stdin(), &mut events).unwrap_or(0);
+        let event_bytes = nix::unistd::read(inotify, &mut events).unwrap_or(0);
         outstanding_event_bytes = outstanding_event_bytes.saturating_sub(event_bytes);
 
         // The kernel counts a kill before the victim exits. Reading the counters after this check therefore cannot miss

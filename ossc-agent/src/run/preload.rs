@@ -1,11 +1,11 @@
 //! Serves a model to programs that wait in the preloaded library, without privileges.
 //!
-//! `library` installs the library for a program that can use it. `downloader` is the helper that loads the model, and
+//! `library` installs the library for a program that can use it. `downloader` is the loader's phase that loads the model, and
 //! `server` answers the library there. `connector` and `coordinator` serve programs that load the library without `run`.
 
 pub(crate) mod connector;
 pub(crate) mod coordinator;
-pub(crate) mod downloader;
+pub(super) mod downloader;
 pub(crate) mod library;
 pub(crate) mod report;
 mod server;

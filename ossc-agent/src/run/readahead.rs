@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::agent::RUN_TARGET;
 use ossc_base::command_line::{self, is_shell};
+use ossc_base::error_chain;
 use ossc_config::Environment;
 use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process::find_program;
@@ -22,6 +23,14 @@ const MAX_SCRIPT_BYTES: u64 = 256 << 10;
 /// The store of this user's start records. `None` for a user without a home directory.
 pub(crate) fn start_records() -> Option<PlanStore> {
     PlanStore::for_start_records(&Environment::from_process().state_home()?)
+}
+
+/// Runs the helper for the program of `run`. A failure is only logged.
+pub(super) fn run(command: &[OsString], program: u32) {
+    if let Err(error) = read_ahead(command, program, log) {
+        let error = error_chain(&error);
+        tracing::info!(event = "start_record_not_saved", error, "cannot save the record for the next start");
+    }
 }
 
 /// Reads ahead for the process `pid`, which runs `command`, and records what that process reads.
@@ -107,7 +116,7 @@ fn read_script(path: &Path) -> Option<String> {
 ///
 /// The helper shares its standard error with the program. The caller of `run` may read that stream until end of file,
 /// and should not have to wait for the helper.
-pub(crate) fn log(report: StartReport) {
+fn log(report: StartReport) {
     // If the program has exited, a terminal already shows the next prompt. So close the standard error first, and the
     // line below goes only to a log file.
     if report.has_ended {

@@ -1,7 +1,7 @@
 //! Logs how long the program of `ossc-agent run PROGRAM` took to become ready.
 //!
-//! The line looks like `ready after 41.2 s: the program listens on port 8000`. It comes from the *timer*, an
-//! unprivileged helper process that runs beside the program. The timer uses these modules:
+//! The line looks like `ready after 41.2 s: the program listens on port 8000`. It comes from the *timer*, a
+//! phase of the loader. The timer uses these modules:
 //! - [`sample`] reads from /proc whether the program is busy, and whether it has the weights open.
 //! - [`ports`] finds the ports on which the program listens.
 //! - [`wait_mark`] shows when the program waits for the model. The downloading process signals such a wait with a file
@@ -34,8 +34,8 @@ use ossc_trace::pace::Pace;
 use ossc_trace::readiness::{Activity, Guess, Readiness, State};
 use ossc_trace::ready_command::ReadyCommand;
 
-/// How often to check whether the program has exited. The timer must exit soon after the program, because it shares the
-/// program's standard error, and the program's caller may be waiting for that to close.
+/// How often to check whether the program has exited. The timer must end soon after the program, because the loader shares
+/// the program's standard error, and the program's caller may be waiting for that to close.
 const TICK: Duration = Duration::from_millis(20);
 /// Minimum pause between two polls of the program's files and threads, or of its ports.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
@@ -48,14 +48,11 @@ const PORT_PAUSE_RATIO: u32 = 200;
 /// The pause after a poll of the wait marks, as a multiple of the time that the poll took.
 const MARK_PAUSE_RATIO: u32 = 400;
 /// How long the timer waits for readiness, not counting waits for the model. After this time, the timer assumes that
-/// the program is not a server, and exits.
+/// the program is not a server, and ends.
 const MAX_STARTUP_TIME: Duration = Duration::from_secs(3600);
 
 /// Runs the timer for the process `program`, whose model is in `folder`. `run` started at `began_ns`.
-pub(crate) fn report(folder: &Path, program: u32, began_ns: u64) {
-    // Leave the working directory, so that this process does not keep its file system from being unmounted. The timer
-    // works even if this fails.
-    std::env::set_current_dir("/").ok();
+pub(super) fn report(folder: &Path, program: u32, began_ns: u64) {
     Timer::new(folder, program, began_ns).run();
 }
 

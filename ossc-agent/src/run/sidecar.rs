@@ -10,9 +10,8 @@
 //! The two containers share a lock file. The sidecar holds its flock(2) while it loads, and `run` asks for the lock by
 //! making the file non-empty. The file stays non-empty, so a sidecar that starts late or restarts loads nothing.
 //!
-//! A child process, the *loader*, does the work. If the loader fails, the sidecar keeps running, because the sidecar's
-//! exit would make the pod unready. The loader's exit releases the model directory for `run`. It also releases the port
-//! for *peers*, the other nodes that download the same model.
+//! The loader does the work, as a child process. If the loader fails, the sidecar keeps running, because the sidecar's
+//! exit would make the pod unready. The loader's exit releases the model directory and the ports for `run`.
 
 mod space;
 
@@ -26,10 +25,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use self::space::NewModel;
-use super::job::{Helpers, Task};
+use super::loader::needs::{Claim, Need};
+use super::loader::{Context, Loader, Phase};
 use super::model::Model;
-use super::program::POLL_INTERVAL;
-use super::seeder;
+use super::program::{Lifeline, POLL_INTERVAL};
+use super::serve;
+use super::url_cache::cleaner;
 use super::url_cache::placement::Contents;
 use crate::agent::RUN_TARGET;
 use crate::agent::download::{StopSignals, block_on, log_completion, unless_stopped};
@@ -82,8 +83,8 @@ pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) 
         let mut idle = IdleLine::default();
 
         if let Some(Model { settings, config, .. }) = model {
-            let helpers = Helpers { program: std::process::id(), log: config.log.clone(), is_level_given };
-            let start_loader = || helpers.start_child(Task::Sidecar(Box::new(settings)));
+            let context = Context { program: std::process::id(), log: config.log.clone(), is_level_given };
+            let start_loader = || Loader::new(context).spawn_child(Phase::Sidecar(Box::new(settings)));
 
             if let Err(error) = supervise_loader(lock_path, &config, start_loader, &mut stop, &mut idle).await
             {
@@ -156,8 +157,7 @@ async fn supervise_loader(
             }
             idle.log();
         }
-        // Pause, but wake up for SIGINT or SIGTERM. A timeout only means that no signal has arrived.
-        tokio::time::timeout(POLL_INTERVAL, stop.next_demand()).await.ok();
+        stop.arrives_within(POLL_INTERVAL).await;
     }
 
     // Check the space before the loader exits. Its exit may free a few bytes, and so hide the shortage.
@@ -186,10 +186,10 @@ async fn terminate(loader: &mut Child) -> io::Result<()> {
 ///
 /// A new node may get its network, its name server or its credentials after the pod has started. So the loader tries
 /// again after each temporary error, until it is stopped.
-pub(crate) fn load(settings: &ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
+pub(super) fn load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Claim) -> Result<(), Error> {
     let mut pause = FIRST_RETRY_PAUSE;
     loop {
-        let error = match try_load(settings, sidecar) {
+        let error = match try_load(settings, sidecar, claim) {
             Err(Error::Load(error)) if is_temporary(&error) => error,
             result => return result,
         };
@@ -215,16 +215,13 @@ fn is_temporary(error: &LoadError) -> bool {
     matches!(error.failure(), Failure::Outage | Failure::TemporaryRefusal)
 }
 
-fn try_load(settings: &ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
+fn try_load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Claim) -> Result<(), Error> {
     let mut model = Model::new(settings.clone())?;
+    let url_cache = model.config.run.url_cache.clone();
     if !model.config.offline {
         // Each version of the model has its own directory. A new directory starts with hard links to the equal files of
         // other versions (`EqualFiles`).
-        //
-        // Choosing the directory may start a helper process that removes earlier versions. A helper exits with the
-        // process in `program`, so name the loader there.
-        let helpers = Helpers { program: std::process::id(), ..sidecar.clone() };
-        model.choose_directory(Contents::EqualFiles, &helpers)?;
+        model.choose_directory(Contents::EqualFiles, /* loader */ None)?;
     }
 
     // The configuration is also offline during an outage of the source. The chosen version is then already complete, so
@@ -254,9 +251,17 @@ fn try_load(settings: &ModelSettings, sidecar: &Helpers) -> Result<(), Error> {
         Ok(download.is_complete && !is_stopped)
     })?;
 
-    if is_complete && config.peers.is_some() {
+    if !is_complete {
+        return Ok(());
+    }
+
+    if let Some(cache) = &url_cache {
+        cleaner::remove_unused(cache);
+    }
+    if config.peers.is_some() {
         // Serve the model to peers for as long as the sidecar runs, or until the takeover stops this process.
-        seeder::seed(&config, sidecar.program);
+        claim.lower_to(Need::WorkingDir);
+        serve::run(&config, sidecar, claim);
     }
     Ok(())
 }

@@ -6,5 +6,5 @@ pub(super) mod attempt;
 pub(super) mod download_first;
 pub(super) mod kernel;
 pub(super) mod library;
-pub(crate) mod locks;
+pub(super) mod locks;
 pub(crate) mod sudo;

@@ -16,6 +16,7 @@ mod in_memory;
 mod lifetime;
 mod listings;
 pub(crate) mod llama;
+mod loader;
 mod machine;
 mod memory_limits;
 mod monitoring;

@@ -7,6 +7,7 @@
 use std::fs;
 use std::io::{self, Write as _, stderr};
 use std::os::fd::AsFd as _;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::poll::{PollFd, PollFlags, poll};
@@ -50,17 +51,34 @@ pub fn close() {
     }
 }
 
+/// Whether the process is alive, and has this process's standard error as its output or its standard error.
+///
+/// Also true if the process's descriptors are hidden, as those of another user are.
+#[must_use]
+pub fn may_be_output_of(pid: u32) -> bool {
+    let own_stream = target(std::process::id(), 2).ok();
+    let may_be_same = |fd| match target(pid, fd) {
+        Ok(stream) => Some(stream) == own_stream,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    };
+    procfs::is_alive(pid) && (may_be_same(2) || may_be_same(1))
+}
+
+/// What a descriptor of a process refers to.
+fn target(pid: u32, fd: u8) -> io::Result<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/fd/{fd}"))
+}
+
 /// Whether standard error is a pipe or socket that no other program uses as its output.
 ///
 /// If so, the reader of the stream sees its end only once this process closes it. Processes with the same name as this
 /// process do not count as other programs.
 #[must_use]
 pub fn is_last_writer() -> bool {
-    let target = |pid, fd| fs::read_link(format!("/proc/{pid}/fd/{fd}")).ok();
-    let own_stream = target(std::process::id(), 2);
+    let own_stream = target(std::process::id(), 2).ok();
     let own_name = procfs::name_of(std::process::id()).ok();
     let is_other_writer = |pid| {
-        (target(pid, 1) == own_stream || target(pid, 2) == own_stream)
+        (target(pid, 1).ok() == own_stream || target(pid, 2).ok() == own_stream)
             && procfs::name_of(pid).ok() != own_name
     };
 

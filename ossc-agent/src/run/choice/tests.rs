@@ -195,7 +195,7 @@ fn a_cached_model_for_the_disk_starts_without_a_listing() {
 }
 
 #[test]
-fn a_first_load_into_a_folder_leaves_the_listing_to_the_helper() {
+fn a_first_load_into_a_folder_leaves_the_listing_to_the_loader() {
     let first = Facts { is_first_load: true, ..ENGINE };
     assert!(!first.needs_plan());
     assert_eq!(choose(&first, None), Library);

@@ -47,8 +47,7 @@ pub(crate) fn coordinate(start_log: StartLog) -> io::Result<()> {
     // Only the detached copy finds the variable that `detach` sets.
     let Caller::Library { program } = Caller::from_environment(&environment) else { return detach() };
 
-    // Adopt the downloader and the seeder (the helper that serves the model to other nodes) as children when they
-    // detach, so that this process can stop them.
+    // Adopt the loader as a child when it detaches, so that this process can stop it.
     nix::sys::prctl::set_child_subreaper(true)?;
     // Each process of the tree takes a descriptor. If the limit cannot be raised, the usual limit is still enough for
     // most trees.
@@ -66,7 +65,7 @@ fn detach() -> io::Result<()> {
 
     let mut detached = without_library()?;
     detached.args(["connector", "coordinate"]).env(name, role).stdout(Stdio::null());
-    // With this variable, the coordinator counts as a process of the program. The seeder runs until all such processes
+    // With this variable, the coordinator counts as a process of the program. The loader runs until all such processes
     // have exited, so it now runs for as long as the coordinator does.
     detached.env(PROGRAM_VARIABLE, program.to_string());
     ossc_sys::spawn::spawn_detached(&mut detached)

@@ -1,11 +1,11 @@
 //! Downloads a model in the background while the user's program already runs.
 //!
-//! `ossc-agent run`, the *launcher*, starts this helper process and waits for its [`Report`]. If the report is
-//! positive, the launcher starts the program with ossc's *library* in `LD_PRELOAD`. Otherwise the launcher tries
-//! another way to start the program.
+//! The launcher begins this phase of the loader, the *downloader*, and waits for its [`Report`]. If the report is
+//! positive, the launcher starts the program with ossc's library in `LD_PRELOAD`. Otherwise the launcher tries another
+//! way to start the program.
 //!
 //! Until a file is complete, a link called a *placeholder* has the file's name. When the program opens a placeholder,
-//! the library waits for the file. This helper answers the library, and lives as long as the program needs files.
+//! the library waits for the file. The downloader answers the library, and lives as long as the program needs files.
 //!
 //! Several launchers may want the same model at once, and each has its own downloader. One downloader owns the model
 //! directory and performs the download, or *load*. The others are *standbys*, and one of them continues the load if the
@@ -17,8 +17,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
-
 use super::report::Report;
 use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on, log_completion};
@@ -27,9 +25,9 @@ use crate::agent::learn::AccessLearner;
 use crate::agent::monitor::Monitor;
 use crate::agent::{FirstLine, shared_order};
 use crate::error::{Error, LoadError};
-use crate::run::job::Helpers;
+use crate::run::loader::needs::Needs;
 use crate::run::oom_watcher;
-use crate::run::program::{self, POLL_INTERVAL};
+use crate::run::program::{Lifeline, OutputWatch, POLL_INTERVAL};
 use crate::run::reasons::{BUSY, UPDATE};
 use ossc_base::{FileId, Object, error_chain};
 use ossc_config::Config;
@@ -40,7 +38,6 @@ use ossc_load::other_users::is_unfinished;
 use ossc_load::{Destination, Load, LoadSpec, Plan, SourceAnswer};
 use ossc_modeldir::Error::{Busy, NoMemory, NoSpace};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock};
-use ossc_sys::start_state;
 
 /// How long a standby waits for the owner of the model directory to answer.
 ///
@@ -52,14 +49,14 @@ const WITHDRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// same signal, for example after Ctrl-C.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs the helper: downloads the model, and cleans up after an incomplete load (see [`withdraw_after_program`]).
+/// Runs the phase: downloads the model, and cleans up after an incomplete load (see [`withdraw_after_program`]).
 ///
 /// `answer` is the list of files that the launcher has already requested from the source. `report_error` logs an error,
 /// and returns the exit status for that error.
-pub(crate) fn run(
+pub(in crate::run) fn run(
     config: &Config,
     answer: Option<SourceAnswer>,
-    helpers: &Helpers,
+    mut program: Program,
     report_error: impl FnOnce(&Error) -> u8,
 ) {
     // Remember which commit the hub's cache points to now, so that the cleanup can restore it.
@@ -68,20 +65,26 @@ pub(crate) fn run(
     let mut max_wait = Duration::ZERO;
 
     let result = block_on(async {
-        let mut program = Program { helpers, stop: StopSignals::listen()?, standby_lock: None };
         let Some(result) = download(config, answer, &mut program).await else { return Ok(()) };
 
         if !program.has_started() {
-            return tell_launcher(config, result);
+            return report_for(config, result).map(|report| report.send(&program.lifeline));
         }
         max_wait = if program.stop.received.is_some() { STOP_GRACE } else { Duration::MAX };
         result.map(|download| log_completion(&download))
     });
+    // The library must not wait for this downloader any longer.
+    program.standby_lock = None;
 
     if let Err(error) = result {
-        Report::Failed(report_error(&error)).send();
+        Report::Failed(report_error(&error)).send(&program.lifeline);
     }
-    withdraw_after_program(config, helpers.program, max_wait, earlier_commit.as_deref());
+    // If no event loop can start, the next load does the cleanup.
+    block_on(async {
+        withdraw_after_program(config, &mut program, max_wait, earlier_commit.as_deref()).await;
+        Ok(())
+    })
+    .ok();
 }
 
 /// Downloads until the model is complete, or until no process of the program needs it.
@@ -91,14 +94,14 @@ pub(crate) fn run(
 async fn download(
     config: &Config,
     mut answer: Option<SourceAnswer>,
-    program: &mut Program<'_>,
+    program: &mut Program,
 ) -> Option<Result<Download, Error>> {
     let mut spec = LoadSpec::clone(config);
 
     loop {
         let AttemptEnd { result, version, obstacle } = attempt(config, &spec, answer.take(), program).await;
         if program.stop.received.is_some() && !program.has_started() {
-            Report::Interrupted.send();
+            Report::Interrupted.send(&program.lifeline);
             return None;
         }
 
@@ -116,7 +119,7 @@ async fn download(
                 let identity = server::identity(config, &version);
                 let must_continue_load = program.stand_by(config, &identity).await;
                 if !must_continue_load {
-                    Report::Declined(BUSY.to_owned()).send();
+                    Report::Declined(BUSY.to_owned()).send(&program.lifeline);
                     return None;
                 }
                 // A running program may have read files already, so the next attempt must load the same version.
@@ -126,7 +129,7 @@ async fn download(
             }
             result => {
                 if let Some(reason) = obstacle {
-                    Report::Declined(reason).send();
+                    Report::Declined(reason).send(&program.lifeline);
                 }
                 return Some(result.map_err(Error::from));
             }
@@ -148,7 +151,7 @@ async fn attempt(
     config: &Config,
     spec: &LoadSpec,
     answer: Option<SourceAnswer>,
-    program: &mut Program<'_>,
+    program: &mut Program,
 ) -> AttemptEnd {
     let mut monitor = Monitor::start(config);
     let mut observer = Observer {
@@ -174,10 +177,10 @@ async fn attempt(
     AttemptEnd { result, version: observer.version, obstacle: observer.obstacle }
 }
 
-/// Tells the launcher why the program was not started with the preloaded library, so that it can try another way.
+/// The report on why the program was not started with the preloaded library, so that another way is tried.
 ///
 /// If every other way to start the program would fail too, this function returns the error instead.
-fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(), Error> {
+fn report_for(config: &Config, result: Result<Download, Error>) -> Result<Report, Error> {
     let report = match result {
         Ok(download) if download.is_complete => Report::Complete,
         // The load was cancelled, normally because it would have replaced earlier files (see `started`).
@@ -197,33 +200,40 @@ fn tell_launcher(config: &Config, result: Result<Download, Error>) -> Result<(),
         ) => return Err(error),
         Err(error) => Report::Declined(error_chain(&error)),
     };
-
-    report.send();
-    Ok(())
+    Ok(report)
 }
 
-/// Undoes an incomplete load once the process `program` has exited.
+/// Undoes an incomplete load once the program has exited.
 ///
 /// This rolls back an update, or removes the placeholders from a model hub's cache. Nothing happens if the program is
-/// still running after `max_wait`. `commit` is the commit to which the cache's branch pointed before the load.
-fn withdraw_after_program(config: &Config, program: u32, max_wait: Duration, commit: Option<&str>) {
+/// still running after `max_wait`, or when a signal arrives. `commit` is the commit to which the cache's branch pointed
+/// before the load.
+async fn withdraw_after_program(
+    config: &Config,
+    program: &mut Program,
+    max_wait: Duration,
+    commit: Option<&str>,
+) {
     let destination = Destination::of(config);
     let began = Instant::now();
-    // The download's signal handlers are still installed, and would swallow these signals.
-    start_state::restore_actions([Signal::SIGINT, Signal::SIGTERM]).ok();
 
     while began.elapsed() < max_wait && destination.has_load_to_withdraw(config) {
-        if !program::is_alive(program) {
+        if !program.lifeline.is_alive() {
             return destination.withdraw_load(config, commit);
         }
-        std::thread::sleep(WITHDRAW_INTERVAL);
+        if program.stop.arrives_within(WITHDRAW_INTERVAL).await {
+            return;
+        }
     }
 }
 
 /// The program for which this process downloads.
-struct Program<'a> {
-    helpers: &'a Helpers,
+pub(in crate::run) struct Program {
+    lifeline: Lifeline,
     stop: StopSignals,
+    /// With these, the downloader begins the phase that watches the program's memory.
+    needs: Needs,
+    output: OutputWatch,
     /// A shared lock on the folder that holds the incomplete files. It is taken just before the program starts.
     ///
     /// The owner and the standbys all hold this lock. It tells the library that some downloader is alive
@@ -231,7 +241,12 @@ struct Program<'a> {
     standby_lock: Option<File>,
 }
 
-impl Program<'_> {
+impl Program {
+    pub(in crate::run) fn new(lifeline: Lifeline, stop: StopSignals, needs: Needs) -> Self {
+        let output = OutputWatch::new(lifeline.program());
+        Self { lifeline, stop, needs, output, standby_lock: None }
+    }
+
     fn has_started(&self) -> bool {
         self.standby_lock.is_some()
     }
@@ -248,12 +263,8 @@ impl Program<'_> {
         self.standby_lock = Some(hidden_files);
 
         first_line.log(config);
-        Report::Ready.send();
+        Report::Ready.send(&self.lifeline);
         Ok(())
-    }
-
-    fn is_alive(&self) -> bool {
-        program::is_alive(self.helpers.program)
     }
 
     /// Whether the downloader of another program also holds the `standby_lock`. The test is an attempt to make the lock
@@ -282,9 +293,7 @@ impl Program<'_> {
                 self.start(config, FirstLine::OtherLoad).ok();
             }
 
-            // Pause for one interval. `next_demand` returns earlier only if a signal stops this process.
-            let is_stopped = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await.is_ok();
-            if is_stopped || !self.is_alive() {
+            if self.stop.arrives_within(POLL_INTERVAL).await || !self.lifeline.is_alive() {
                 return false;
             }
 
@@ -308,9 +317,9 @@ impl Program<'_> {
 }
 
 /// Receives the events of one download attempt, and serves the preloaded library during that attempt.
-struct Observer<'a, 'p> {
+struct Observer<'a> {
     config: &'a Config,
-    program: &'a mut Program<'p>,
+    program: &'a mut Program,
     readers: GateMetrics,
     /// See [`AttemptEnd::version`].
     version: String,
@@ -322,22 +331,21 @@ struct Observer<'a, 'p> {
     obstacle: Option<String>,
 }
 
-impl Observer<'_, '_> {
+impl Observer<'_> {
     /// Shows the placeholders, begins to answer the library, and lets the program start.
     fn serve(&mut self, load: &Load) -> io::Result<()> {
         let Load { model, medium, fetcher, peers, .. } = load;
         let config = self.config;
-        let helpers = self.program.helpers;
+        let pid = self.program.lifeline.program();
 
         let learner = Arc::new(AccessLearner::start(config, model, fetcher, self.shared_order.as_deref()));
         let identity = server::identity(config, &self.version);
-        let server =
-            Server::start(identity, load, helpers.program, Arc::clone(&learner), self.readers.clone())?;
+        let server = Server::start(identity, load, pid, Arc::clone(&learner), self.readers.clone())?;
 
         let is_in_memory = *medium == Medium::Memory;
         if is_in_memory && !self.program.has_started() {
-            // The watcher only reports when the kernel kills this process for lack of memory, so a failure is harmless.
-            oom_watcher::start(model, helpers).ok();
+            // The watcher only reports when the kernel kills a process for lack of memory, so a failure is harmless.
+            oom_watcher::begin(model, pid, &self.program.needs).ok();
         }
 
         let bytes = load.bytes_to_fetch();
@@ -356,7 +364,7 @@ impl Observer<'_, '_> {
     }
 }
 
-impl DownloadObserver for Observer<'_, '_> {
+impl DownloadObserver for Observer<'_> {
     async fn planned(&mut self, plan: &mut Plan<'_>) -> Result<(), LoadError> {
         self.version = plan.listing.version();
 
@@ -410,22 +418,28 @@ impl DownloadObserver for Observer<'_, '_> {
 
     async fn stopped(&mut self) {
         // Wait for a stop signal, and wake up once in each interval.
-        while tokio::time::timeout(POLL_INTERVAL, self.program.stop.next_demand()).await.is_err() {
+        while !self.program.stop.arrives_within(POLL_INTERVAL).await {
             // The result is not needed. The call is made for its side effect: it closes this process's standard error
             // once the program has exited.
-            self.program.is_alive();
+            self.program.lifeline.is_alive();
         }
     }
 
     fn has_readers(&self) -> bool {
-        self.serving.is_some() && (self.program.is_alive() || self.program.has_standbys())
+        self.serving.is_some() && (self.program.lifeline.is_alive() || self.program.has_standbys())
     }
 
     async fn next_demand(&mut self) -> Option<Vec<String>> {
         loop {
-            let is_needed = self.program.is_alive() || (self.is_in_memory && self.program.has_standbys());
+            let is_needed =
+                self.program.lifeline.is_alive() || (self.is_in_memory && self.program.has_standbys());
             if !is_needed || self.obstacle.is_some() {
                 return None;
+            }
+
+            // A model in memory is served for as long as the program runs, with nothing left to report.
+            if self.serving.as_ref().is_some_and(|(server, _)| server.model.is_complete()) {
+                self.program.output.close_if_unused();
             }
 
             // This future yields `None` while nothing is served, which disables its branch of the `select!`.

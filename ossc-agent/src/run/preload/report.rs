@@ -1,14 +1,10 @@
 //! The message that tells `ossc-agent run` whether it can start the user's program.
 //!
-//! Without privileges, `run` can preload a library into the program, which makes the program wait for incomplete files.
-//! A helper process, the *downloader*, fetches the files. The `run` process (the *launcher*) waits for the downloader's
-//! report before it starts the program.
-
-use std::io;
-use std::os::fd::AsFd;
+//! The loader sends it when it has laid out the files for the preloaded library, or has found that it cannot.
 
 use serde::{Deserialize, Serialize};
 
+use crate::run::program::Lifeline;
 use ossc_sys::unix_socket;
 
 /// Whether the program can start.
@@ -23,21 +19,18 @@ pub(crate) enum Report {
     Declined(String),
     /// `ossc-agent cancel` or a signal stopped the load before the program could start.
     Interrupted,
-    /// The model cannot be loaded. The downloader has logged why, and exits with this status.
+    /// The model cannot be loaded. The loader has logged why, and this is the exit status for that error.
     Failed(u8),
 }
 
 impl Report {
     /// Sends the report to the launcher. Only the first report arrives.
-    ///
-    /// The downloader's standard input is a socket whose other end the launcher holds.
-    pub(crate) fn send(&self) {
-        let launcher = io::stdin();
+    pub(super) fn send(&self, lifeline: &Lifeline) {
+        let launcher = lifeline.socket();
         let text = serde_json::to_vec(self).unwrap_or_default();
 
-        let may_block = true;
         // Both calls fail after an earlier report, or if the launcher was killed.
-        unix_socket::send(launcher.as_fd(), &text, &[], may_block).ok();
-        unix_socket::shut_down_writing(launcher.as_fd()).ok();
+        unix_socket::send(launcher, &text, &[], /* wait */ true).ok();
+        unix_socket::shut_down_writing(launcher).ok();
     }
 }

@@ -49,6 +49,8 @@ pub(super) struct Server {
     pub(super) model: Arc<ModelFiles>,
     pub(super) fetcher: Fetcher,
     pub(super) learner: Arc<AccessLearner>,
+    /// The socket on which the server's thread accepts connections.
+    listener: Arc<OwnedFd>,
     /// The files that the library may ask for, by their names in its requests.
     by_name: HashMap<Vec<u8>, Arc<File>>,
     /// Identifies the files of this load. A second `run` for the same directory compares identities to find out whether
@@ -246,8 +248,9 @@ impl Server {
         learner: Arc<AccessLearner>,
         readers: GateMetrics,
     ) -> io::Result<Arc<Self>> {
-        let listener = ControlSocket::READERS.listen(model.model_dir())?;
+        let listener = Arc::new(ControlSocket::READERS.listen(model.model_dir())?);
         let server = Arc::new(Self {
+            listener: Arc::clone(&listener),
             by_name: placement.show_placeholders(model, program)?,
             model: Arc::clone(model),
             fetcher: fetcher.clone(),
@@ -407,6 +410,13 @@ impl Server {
             tid: 0,
             at_ns: ossc_sys::process::monotonic_ns(),
         });
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        // This wakes the thread from accept(2), so that it closes the socket. The loader outlives the download.
+        unix_socket::shut_down(self.listener.as_fd()).ok();
     }
 }
 

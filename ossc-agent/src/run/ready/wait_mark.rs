@@ -1,8 +1,7 @@
 //! Lets a downloader show that a process is waiting for its model.
 //!
-//! `ossc-agent run` starts a program while the model is still downloading. A helper process, the *timer*, reports how
-//! long the program took to become ready. To tell how much of that time went into waiting for the model, the timer
-//! looks for a *mark*. The downloader sets that mark on each waiting process.
+//! The [timer](super) tells how much of a program's start went into waiting for the model. For that, it looks for a
+//! *mark*, which the downloader sets on each waiting process. That downloader may belong to another `run`.
 //!
 //! The mark is a read lock on one byte of the folder /proc/PID (fcntl(2), "Open file description locks"). So any
 //! downloader can set a mark without a channel to the timer. Setting a mark never blocks. The mark disappears when its

@@ -1,14 +1,13 @@
-//! A helper process that deletes outdated versions of a cached model once they are unused.
+//! Deletes outdated versions of a cached model once they are unused.
 //!
-//! If the command of `ossc-agent run` names a model by its URL, ossc downloads the model into the user's cache. Each
-//! version of the model gets its own directory, because running programs may still read an earlier version. Without
-//! this helper, the earlier version would occupy the disk while the new program runs.
+//! Each version of a URL gets its own directory, because running programs may still read an earlier version. Without
+//! this phase of the loader, the earlier version would occupy the disk while the new program runs.
 
 use std::time::Duration;
 
 use super::dirs::{self, LockedFolder};
 use ossc_config::{Config, UrlCache};
-use ossc_sys::{procfs, standard_error};
+use ossc_sys::procfs;
 
 /// How often to poll the programs of earlier versions.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -22,23 +21,23 @@ pub(in crate::run) fn has_earlier_versions(cache: &UrlCache) -> bool {
 /// Removes each earlier version once it is unused and a newer version is complete.
 ///
 /// Returns when no earlier version is left, or when the process with the id `program` has exited.
-pub(crate) fn run(config: &Config, program: u32) {
+pub(in crate::run) fn run(config: &Config, program: u32) {
     let Some(cache) = &config.run.url_cache else { return };
-    // The user's shell or script may read standard error until its end, and must not wait for this helper.
-    standard_error::close();
-    // Leave the working directory, so that its file system can be unmounted.
-    std::env::set_current_dir("/").ok();
 
     let mut is_alive = true;
     while is_alive && has_earlier_versions(cache) {
         std::thread::sleep(POLL_INTERVAL);
         is_alive = procfs::is_alive(program);
+        remove_unused(cache);
+    }
+}
 
-        // Check that the folder exists, because taking the lock would recreate a folder that the user has removed.
-        if cache.folder.exists()
-            && let Ok(folder) = LockedFolder::lock(cache)
-        {
-            folder.prune();
-        }
+/// Removes the earlier versions that are unused now, if a newer version is complete.
+pub(in crate::run) fn remove_unused(cache: &UrlCache) {
+    // Check that the folder exists, because taking the lock would recreate a folder that the user has removed.
+    if cache.folder.exists()
+        && let Ok(folder) = LockedFolder::lock(cache)
+    {
+        folder.prune();
     }
 }

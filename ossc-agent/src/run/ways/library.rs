@@ -1,8 +1,8 @@
 //! Starts a program before its model is downloaded, with a library that makes it wait.
 //!
-//! `ossc-agent run`, the *launcher*, loads the library into the program with `LD_PRELOAD`. When the program accesses a
-//! file of the model, the library waits until the bytes have arrived. A helper process, the *downloader*
-//! (`preload::downloader`), fetches the model and answers the library. This file is the launcher's part.
+//! The launcher loads the library into the program with `LD_PRELOAD`. When the program accesses a file of the model, the
+//! library waits until the bytes have arrived. The loader fetches the model and answers the library
+//! (`preload::downloader`). This file is the launcher's part.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -14,7 +14,7 @@ use super::attempt::Attempt;
 use crate::agent::FirstLine;
 use crate::agent::download::unless_stopped;
 use crate::error::Error;
-use crate::run::job::{Helpers, Task};
+use crate::run::loader::{Loader, Phase};
 use crate::run::model::Model;
 use crate::run::preload::connector;
 use crate::run::preload::library::LdPreload;
@@ -25,13 +25,9 @@ use crate::run::{program, warnings};
 ///
 /// The downloader reports once each file exists, at least as a placeholder (a link at which the library waits). It may
 /// also decline, and the launcher then tries another way to start the program.
-pub(in crate::run) fn start(
-    model: &Model,
-    ld_preload: LdPreload,
-    helpers: &Helpers,
-) -> Result<Attempt, Error> {
+pub(in crate::run) fn start(model: &Model, ld_preload: LdPreload, loader: &Loader) -> Result<Attempt, Error> {
     // These are the environment variables that make the program load the library.
-    let variables = match ld_preload.install(&model.config, helpers.program) {
+    let variables = match ld_preload.install(&model.config, loader.program()) {
         Ok(variables) => variables,
         Err(reason) => {
             if model.config.in_memory {
@@ -41,7 +37,7 @@ pub(in crate::run) fn start(
         }
     };
 
-    let report = unless_stopped(async { Ok(start_downloader(model, helpers).await) })?;
+    let report = unless_stopped(async { Ok(start_downloader(model, loader).await) })?;
     match report {
         Ok(Report::Ready) => Ok(Attempt::Ready(variables)),
         Ok(Report::Complete) => {
@@ -57,15 +53,15 @@ pub(in crate::run) fn start(
 }
 
 /// Starts the downloader, and waits for its report. The program inherits the socket, which keeps the downloader alive.
-async fn start_downloader(model: &Model, helpers: &Helpers) -> io::Result<Report> {
-    let socket = helpers.start(Task::Library(model.load_job()))?;
+async fn start_downloader(model: &Model, loader: &Loader) -> io::Result<Report> {
+    let socket = loader.begin(Phase::Library(model.load_job()))?;
     let report = receive_report(&socket).await?;
 
     if let Report::Ready = report {
         // Usually this process becomes the program by exec(2), and the socket is simply inherited. But if ossc stands
         // in for the OSS Connector (another model loader), the program is already running. The socket then goes to the
-        // *coordinator*, a helper process that lives as long as the program.
-        if helpers.program == std::process::id() {
+        // coordinator, which lives as long as the program.
+        if loader.program() == std::process::id() {
             program::pass_on(socket)?;
         } else {
             connector::pass_to_program(socket)?;

@@ -3,9 +3,9 @@
 //! An inference engine downloads its model through huggingface_hub, the *client* of the Hugging Face Hub. The client
 //! takes a lock file in its cache before it downloads a file, and waits if another process holds that lock.
 //!
-//! `ossc-agent run` makes use of this. It starts a *helper* process, which takes the lock of each missing file and
-//! downloads the file. The helper releases the lock when the file is complete, and the client then finds the file in
-//! the cache. If the helper fails or is killed, the client gets the locks and downloads the rest.
+//! `ossc-agent run` makes use of this. Its loader takes the lock of each missing file and downloads the file. It releases
+//! the lock when the file is complete, and the client then finds the file in the cache. If the loader fails or is
+//! killed, the client gets the locks and downloads the rest.
 
 use std::fs::File;
 
@@ -14,9 +14,9 @@ use crate::agent::FirstLine;
 use crate::agent::dependents::{Evidence, has_joined_program};
 use crate::agent::download::{StopSignals, block_on, log_completion, with_monitor};
 use crate::error::{Error, LoadError};
-use crate::run::job::{Helpers, Task};
+use crate::run::loader::{Loader, Phase};
 use crate::run::model::Model;
-use crate::run::program::{self, POLL_INTERVAL};
+use crate::run::program::{self, Lifeline, POLL_INTERVAL};
 use crate::run::ready::wait_mark::Wait;
 use ossc_base::text::parse_bool;
 use ossc_base::{Object, error_chain};
@@ -25,26 +25,29 @@ use ossc_hub_cache::BlobLocks;
 use ossc_load::download::DownloadObserver;
 use ossc_load::{Plan, SourceAnswer};
 
-/// Starts the helper, and does not wait for it.
-pub(in crate::run) fn start(model: &Model, helpers: &Helpers) -> Attempt {
-    // If another process is loading this model, make that load keep running for this program too. Do this before the
-    // helper starts, because the helper's own load would be mistaken for the load of another process.
+/// Lets the loader begin the download, and does not wait for it.
+pub(in crate::run) fn start(model: &Model, loader: &Loader) -> Attempt {
+    // If another process is loading this model, make that load keep running for this program too. Do this first,
+    // because the loader's own load would be mistaken for the load of another process.
     program::join_load(&model.config);
 
-    // The program inherits a pipe to the helper. Through that pipe, the helper notices when the program and all its
-    // descendants have exited.
-    match helpers.start(Task::Locks(model.load_job())).and_then(program::pass_on) {
+    match loader.begin(Phase::Locks(model.load_job())).and_then(program::pass_on) {
         // The program needs no additional environment variables.
         Ok(()) => Attempt::Ready(Vec::new()),
         Err(error) => Attempt::Failed(ossc_sys::Error::context("start the download")(error).into()),
     }
 }
 
-/// Runs the helper for the process `program`. A failure is only logged, because the hub's client then takes over.
-pub(crate) fn download(config: &Config, answer: Option<SourceAnswer>, program: u32) {
+/// Runs the loader's phase. A failure is only logged, because the hub's client then takes over.
+pub(in crate::run) fn download(
+    config: &Config,
+    answer: Option<SourceAnswer>,
+    lifeline: &Lifeline,
+    stop: StopSignals,
+) {
     let Some(cache) = &config.hub_cache else { return };
 
-    match download_behind_locks(config, cache, answer, program) {
+    match block_on(download_behind_locks(config, cache, answer, lifeline, stop)) {
         Ok(()) => {}
         Err(Error::Load(LoadError::ModelDir(ossc_modeldir::Error::Busy { .. }))) => {
             FirstLine::OtherLoad.log(config);
@@ -57,11 +60,12 @@ pub(crate) fn download(config: &Config, answer: Option<SourceAnswer>, program: u
 ///
 /// If another `ossc-agent run` is downloading the model, this function waits for that download to end. It fails with
 /// [`ossc_modeldir::Error::Busy`] if ossc's service or `ossc-agent download` is loading the model.
-fn download_behind_locks(
+async fn download_behind_locks(
     config: &Config,
     cache: &HubCache,
     mut answer: Option<SourceAnswer>,
-    program: u32,
+    lifeline: &Lifeline,
+    mut stop: StopSignals,
 ) -> Result<(), Error> {
     let locks = BlobLocks::new(cache);
 
@@ -72,42 +76,38 @@ fn download_behind_locks(
         FirstLine::OtherLoad.log(config);
         // Discard the list of files that `run` requested. It will be out of date when the other download ends.
         answer = None;
-        if !wait_for_reservation(&locks, program) {
+        if !wait_for_reservation(&locks, lifeline, &mut stop).await {
             return Ok(());
         }
     }
 
-    // The helper keeps a lock file open for each missing file.
+    // The loader keeps a lock file open for each missing file.
     ossc_sys::process::raise_nofile_limit()
         .map_err(ossc_sys::Error::context("raise the limit of open descriptors"))?;
 
-    block_on(async {
-        let stop = StopSignals::listen()?;
-        let mut downloader =
-            LockDownloader { cache, locks, program, stop, is_announced: has_other_download, wait_mark: None };
-        let download = with_monitor(config, answer, &mut downloader).await?;
-        log_completion(&download);
+    let mut downloader =
+        LockDownloader { cache, locks, lifeline, stop, is_announced: has_other_download, wait_mark: None };
+    let download = with_monitor(config, answer, &mut downloader).await?;
+    log_completion(&download);
 
-        // The client normally links each cached file (a blob) into the model's folder. On a file system without
-        // symbolic links, it moves the blob instead. Wait until the client is done, and then remove the files that
-        // these moves leave behind.
-        if cache.has_no_symlinks && downloader.stop.received.is_none() {
-            while downloader.next_demand().await.is_some() {}
-            ossc_hub_cache::remove_moved_blobs(cache);
-        }
-        Ok(())
-    })
+    // The client normally links each cached file (a blob) into the model's folder. On a file system without
+    // symbolic links, it moves the blob instead. Wait until the client is done, and then remove the files that
+    // these moves leave behind.
+    if cache.has_no_symlinks && downloader.stop.received.is_none() {
+        while downloader.next_demand().await.is_some() {}
+        ossc_hub_cache::remove_moved_blobs(cache);
+    }
+    Ok(())
 }
 
-/// Waits until the other download has ended. Returns false if the program exits first.
-fn wait_for_reservation(locks: &BlobLocks, program: u32) -> bool {
+/// Waits until the other download has ended. Returns false if the program exits or a signal arrives first.
+async fn wait_for_reservation(locks: &BlobLocks, lifeline: &Lifeline, stop: &mut StopSignals) -> bool {
     while !locks.try_reserve() {
-        // Another helper times the program's startup. Tell it that the time spent waiting for the model is unknown.
-        let _mark = Wait::Unknown.mark(program);
-        if !program::is_alive(program) {
+        // Tell the timer that the time spent waiting for the model is unknown.
+        let _mark = Wait::Unknown.mark(lifeline.program());
+        if !lifeline.is_alive() || stop.arrives_within(POLL_INTERVAL).await {
             return false;
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }
@@ -116,11 +116,11 @@ fn wait_for_reservation(locks: &BlobLocks, program: u32) -> bool {
 struct LockDownloader<'a> {
     cache: &'a HubCache,
     locks: BlobLocks,
-    program: u32,
+    lifeline: &'a Lifeline,
     stop: StopSignals,
     /// Whether the line that tells the user how the program starts has been logged.
     is_announced: bool,
-    /// Tells the helper that times the startup that the program is waiting for the model. It is `Some` while the client
+    /// Tells the timer that the program is waiting for the model. It is `Some` while the client
     /// waits at a lock.
     wait_mark: Option<File>,
 }
@@ -149,7 +149,7 @@ impl LockDownloader<'_> {
     /// second server may wait for the same model. If the download stopped, their clients would have to download the
     /// current file from its beginning.
     fn is_needed(&mut self) -> bool {
-        let has_programs = self.locks.is_awaited() || program::is_alive(self.program);
+        let has_programs = self.locks.is_awaited() || self.lifeline.is_alive();
         let has_joined_program = !has_programs && has_joined_program(&self.cache.model_dir());
         Evidence { has_programs, has_joined_program, ..Evidence::default() }.need().is_some()
     }
@@ -191,16 +191,14 @@ impl DownloadObserver for LockDownloader<'_> {
         loop {
             let names = self.locks.new_demands();
             // A waiting client polls its lock, and `is_tried` reports whether it is doing so now.
-            self.wait_mark = if self.locks.is_tried() { Wait::Model.mark(self.program) } else { None };
+            self.wait_mark =
+                if self.locks.is_tried() { Wait::Model.mark(self.lifeline.program()) } else { None };
             if !names.is_empty() {
                 return Some(names);
             }
 
-            if !self.is_needed() {
+            if !self.is_needed() || self.stop.arrives_within(POLL_INTERVAL).await {
                 return None;
-            }
-            if let Ok(stopped) = tokio::time::timeout(POLL_INTERVAL, self.stop.next_demand()).await {
-                return stopped;
             }
         }
     }

@@ -143,7 +143,7 @@ fn start_with_run(machine: &Machine, case: Case) -> anyhow::Result<(AgentOutput,
         // It may have ended already.
         Course::DownloadKilled(_) => {
             machine
-                .processes("downloader")?
+                .processes("loader")?
                 .into_iter()
                 .for_each(|pid| kill(pid, Signal::SIGKILL).unwrap_or_default());
         }

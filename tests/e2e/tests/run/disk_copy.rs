@@ -431,7 +431,7 @@ fn a_program_gets_no_old_shard_after_its_update_has_failed() -> anyhow::Result<(
     site.publish("v2")?;
     let _stall = site.machine.site.origin().server().faults().add(Machine::stall("*2-of*"));
     let running = site.begin(site.start())?;
-    site.machine.processes("preload")?.into_iter().try_for_each(|pid| kill(pid, Signal::SIGTERM))?;
+    site.machine.processes("loader")?.into_iter().try_for_each(|pid| kill(pid, Signal::SIGTERM))?;
     running.wait_for("earlier_version_hidden")?;
     ensure!(site.stored_shards().is_empty(), "the old version is back under a running program");
     ensure!(site.finish(running)?.expect_status(exit::OK).is_err(), "the program has a model");

@@ -183,7 +183,7 @@ fn replicas_share_the_memory_until_the_last_one_has_ended() -> anyhow::Result<()
     fill_disk(&machine)?;
     let mut first = replica(&machine, with_library(&machine), "first")?;
     first.wait_for(IN_MEMORY)?;
-    let downloader = machine.processes("preload")?;
+    let downloader = machine.processes("loader")?;
     let second = replica(&machine, with_library(&machine), "second")?;
     expect_way(&second, "present")?;
     first.process().signal(Signal::SIGKILL)?;

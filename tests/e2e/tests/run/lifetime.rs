@@ -224,7 +224,7 @@ fn the_load_continues_for_an_engine_that_asks_after_its_script_has_ended_slow() 
 fn a_second_run_continues_the_load_when_the_first_one_ends_slow() -> anyhow::Result<()> {
     let machine = Machine::with_hub(&[])?;
     let (mut first, stall) = start_partial_load(&machine, false)?;
-    let downloader = *machine.processes("downloader")?.first().context("no download runs")?;
+    let downloader = *machine.processes("loader")?.first().context("no download runs")?;
     let go = machine.site.scratch_dir().join("second");
     let start = machine.run().option("--block-size", BLOCK_BYTES.to_string()).env("WAIT_FOR", &go);
     let second = start.command(VLLM).spawn()?;

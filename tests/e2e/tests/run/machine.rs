@@ -225,6 +225,12 @@ impl Machine {
         run_helpers(&self.home(), role)
     }
 
+    /// The folders in /proc of the threads that run this phase of a loader, such as `timer`.
+    pub(super) fn phase_threads(&self, phase: &str) -> anyhow::Result<Vec<PathBuf>> {
+        let loaders = self.processes("loader")?;
+        Ok(loaders.into_iter().flat_map(|pid| threads_named(pid, &format!("ossc-{phase}"))).collect())
+    }
+
     /// The agent of `run --sudo`. Its keeper has the same role.
     pub(super) fn elevated_agent(&self) -> anyhow::Result<Pid> {
         let is_agent = |pid: &Pid| {
@@ -273,9 +279,13 @@ impl Machine {
     /// Waits until only the program, its timer and the process that reads its files ahead are left.
     pub(super) fn wait_until_load_is_gone(&self) -> anyhow::Result<()> {
         eventually(|| {
-            let beside = [self.processes("readahead")?, self.processes("timer")?].concat();
+            let beside = [self.processes("readahead")?, self.processes("loader")?].concat();
             let left = self.processes("")?;
             ensure!(left.iter().all(|pid| beside.contains(pid)), "processes are left: {left:?}");
+
+            for phase in ["library", "locks", "oom", "serve", "cleaner"] {
+                ensure!(self.phase_threads(phase)?.is_empty(), "the phase {phase} still runs");
+            }
             Ok(())
         })?;
         wait_for_exiting()
@@ -285,6 +295,14 @@ impl Machine {
     pub(super) fn wait_until_idle(&self) -> anyhow::Result<()> {
         wait_for_run_helpers(&self.home())
     }
+}
+
+/// The folders in /proc of a process's threads with this name. A thread without a name has that of its creator.
+pub(super) fn threads_named(process: Pid, name: &str) -> Vec<PathBuf> {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let has_name =
+        |thread: &PathBuf| fs::read_to_string(thread.join("comm")).is_ok_and(|it| it.trim_end() == name);
+    threads.map(|thread| thread.path()).filter(has_name).collect()
 }
 
 /// The settings of a store that can refuse connections. No other test takes the port of its address meanwhile.

@@ -132,7 +132,7 @@ fn a_kill_for_memory_names_the_disk_while_the_model_is_in_memory_slow() -> anyho
         stall.remove();
         // The downloader ends with its copy, and the watcher with the last file in memory.
         if keeps_file {
-            eventually(|| machine.processes("preload")?.is_empty().then_some(()).context("it runs"))?;
+            eventually(|| machine.phase_threads("library")?.is_empty().then_some(()).context("it runs"))?;
         } else {
             machine.wait_until_load_is_gone()?;
         }

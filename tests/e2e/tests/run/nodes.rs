@@ -100,9 +100,9 @@ pub(super) fn end(machine: &Machine, nodes: impl IntoIterator<Item = Agent>) -> 
     machine.wait_until_idle()
 }
 
-/// The helpers that may listen for peers, apart from the loader of a sidecar.
-fn listeners(machine: &Machine) -> anyhow::Result<Vec<Pid>> {
-    Ok([machine.processes("preload")?, machine.processes("seeder")?].concat())
+/// The processes that may listen for peers.
+pub(super) fn listeners(machine: &Machine) -> anyhow::Result<Vec<Pid>> {
+    machine.processes("loader")
 }
 
 /// Ends a node, and waits until only the listeners of `others` are left. The node's own ones outlive its program, and

@@ -113,7 +113,7 @@ fn a_program_reads_files_whose_names_still_wait_for_the_disk() -> anyhow::Result
     let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
     let running = with_library(&machine).arg("--on-disk").command(["sh", "-ec", script]).spawn()?;
     wait_for_readers(&running, 1)?;
-    let delay = SyscallDelay::set(*machine.processes("preload")?.first().context("no downloader")?, "fsync")?;
+    let delay = SyscallDelay::set(*machine.processes("loader")?.first().context("no downloader")?, "fsync")?;
     stall.remove();
 
     wait_for_line(&running, "read")?;
@@ -151,7 +151,7 @@ fn an_engine_reads_headers_early_and_then_whole_files_or_errors_slow() -> anyhow
         // The reader of the stream waits for the withheld byte, and the others for whole files.
         wait_for_readers(&running, 9)?;
         if result == "error" {
-            kill_together(&machine.processes("preload")?)?;
+            kill_together(&machine.processes("loader")?)?;
         }
         stall.remove();
         let ended = running.wait()?;
@@ -235,11 +235,11 @@ fn another_run_continues_the_load_whichever_process_stops_slow() -> anyhow::Resu
         let start = || with_library(&machine).command(READ_BUCKET).spawn();
         let mut replicas = Vec::new();
         for way in ["preload", "present", "present"] {
-            let before = machine.processes("preload")?;
+            let before = machine.processes("loader")?;
             let running = start()?;
             expect_way(&running, way)?;
             wait_for_line(&running, "started")?;
-            let own = machine.processes("preload")?.into_iter().find(|pid| !before.contains(pid));
+            let own = machine.processes("loader")?.into_iter().find(|pid| !before.contains(pid));
             replicas.push((running, own));
         }
         // The end of a container reaches all of its processes. The last replica keeps its version.
@@ -281,7 +281,7 @@ fn the_caller_of_a_start_script_does_not_wait_for_the_download() -> anyhow::Resu
     let mut running = with_library(&machine).command(["sh", "-c", script]).spawn()?;
     ensure!(running.process().wait(TIMEOUT)?.success(), "the script has failed");
     running.log().wait_for_end(TIMEOUT);
-    let downloader = *machine.processes("preload")?.first().context("the download has ended")?;
+    let downloader = *machine.processes("loader")?.first().context("the download has ended")?;
     let output = fs::read_link(format!("/proc/{downloader}/fd/2"))?;
     ensure!(output == std::path::Path::new("/dev/null"), "the downloader keeps {}", output.display());
     stall.remove();
@@ -463,7 +463,7 @@ fn seeded_kills_of_any_process_give_no_wrong_byte_slow() -> anyhow::Result<()> {
         }
         running.wait_for("objects_listed")?;
         std::thread::sleep(Duration::from_millis(random.u64(..250)));
-        let (program, downloader) = (vec![running.process().pid()?], machine.processes("preload")?);
+        let (program, downloader) = (vec![running.process().pid()?], machine.processes("loader")?);
         let both = [&program[..], &downloader].concat();
         // One of them may have ended.
         kill_together(random.choice([&program, &downloader, &both]).context("a victim")?).ok();

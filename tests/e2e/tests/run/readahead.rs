@@ -14,7 +14,7 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::machine::{Machine, wait_for_line};
+use super::machine::{Machine, threads_named, wait_for_line};
 
 const MODULES: usize = 600;
 /// When the file `go` exists, imports as many modules as `COUNT` says, in a child process.
@@ -43,10 +43,7 @@ fn expect_watch(process: Pid, folder: &Path) -> anyhow::Result<()> {
 /// Checks that the unnamed threads have ended, which add the first watches. The kernel shows a watch before the process has
 /// noted its folder, and events in between are dropped.
 fn expect_known_watches(process: Pid) -> anyhow::Result<()> {
-    let name = fs::read(format!("/proc/{process}/comm"))?;
-    let threads = fs::read_dir(format!("/proc/{process}/task"))?.flatten();
-    let unnamed = threads.filter(|it| fs::read(it.path().join("comm")).is_ok_and(|it| it == name)).count();
-    ensure!(unnamed == 1, "a thread still adds watches");
+    ensure!(threads_named(process, "ossc-readahead").len() == 1, "a thread still adds watches");
     Ok(())
 }
 

@@ -186,10 +186,14 @@ while os.getppid() == parent:
     let running = machine.run().arg("--ld-preload=off").command(["job"]).spawn()?;
     wait_for_line(&running, "working")?;
 
-    let timer = *machine.processes("timer")?.first().context("no timer")?;
+    let timer = *machine.processes("loader")?.first().context("no timer")?;
     let cpu_time = || -> anyhow::Result<Duration> {
-        let schedstat = fs::read_to_string(format!("/proc/{timer}/schedstat"))?;
-        Ok(Duration::from_nanos(schedstat.split(' ').next().unwrap_or_default().parse()?))
+        let mut nanoseconds = 0;
+        for thread in fs::read_dir(format!("/proc/{timer}/task"))? {
+            let schedstat = fs::read_to_string(thread?.path().join("schedstat"))?;
+            nanoseconds += schedstat.split(' ').next().unwrap_or_default().parse::<u64>()?;
+        }
+        Ok(Duration::from_nanos(nanoseconds))
     };
     // The timer adapts its pauses after two polls.
     std::thread::sleep(Duration::from_secs(2));

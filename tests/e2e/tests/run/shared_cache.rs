@@ -48,7 +48,7 @@ fn engines_read_right_bytes_while_another_node_loads_the_same_blobs_slow() -> an
     let mut second = on_other_node(&machine, start(&second_go), &[&locks[0], &locks[1]])?;
     second.wait_for("files_laid_out")?;
     let launcher = second.process().pid()?;
-    let downloader = machine.processes(&format!("downloader:{launcher}\0"))?;
+    let downloader = machine.processes(&format!("loader:{launcher}\0"))?;
     ensure!(downloader.len() == 1, "{downloader:?}");
     kill(downloader[0], Signal::SIGSTOP)?;
     second_stall.remove();

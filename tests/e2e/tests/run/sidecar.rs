@@ -11,7 +11,7 @@ use nix::sys::statvfs::statvfs;
 use super::lifetime::{BLOCK_BYTES, fill_disk, stall_last_byte, wait_for_partial_load};
 use super::machine::{Machine, SHARDS, expect_way, wait_for_line};
 use super::nodes::{
-    ADDRESS, KEY, SHARD_BYTES, end, enter_network, leave, machine, node, read_by, start_and_read,
+    ADDRESS, KEY, SHARD_BYTES, end, enter_network, leave, listeners, machine, node, read_by, start_and_read,
     wait_for_seeder,
 };
 use super::partial_files::idle_log;
@@ -65,10 +65,11 @@ fn a_sidecar_serves_its_complete_model_and_then_frees_the_port_of_peers() -> any
     let engine = in_pod(&machine, node(&machine, 0));
     let sidecar = start_sidecar(&engine)?;
     wait_for_seeder(&sidecar, true)?;
+    let of_sidecar = listeners(&machine)?;
     let (late, sent) = start_and_read(&machine, &node(&machine, 1))?;
     ensure!(sent <= SHARD_BYTES / 10, "the store has sent {sent} bytes to a peer");
     // The nodes of this test share one address, so the peer would take the port that the sidecar frees.
-    leave(&machine, late, &[])?;
+    leave(&machine, late, &of_sidecar)?;
     let (running, sent) = start_and_read(&machine, &engine)?;
     ensure!(sent == 0, "the store has sent {sent} bytes to the engine");
     let address =
@@ -88,7 +89,7 @@ fn an_engine_continues_the_partial_file_of_a_hub_slow() -> anyhow::Result<()> {
     let go = machine.home().join("go");
     let running = engine.env("WAIT_FOR", &go).spawn()?;
     expect_way(&running, "locks")?;
-    ensure!(machine.processes("sidecar-loader")?.is_empty(), "the sidecar still loads");
+    ensure!(machine.phase_threads("sidecar")?.is_empty(), "the sidecar still loads");
     // SGLang takes the shards of a snapshot for all shards.
     for snapshot in fs::read_dir(machine.model().join("snapshots"))? {
         let shard = snapshot?.path().join(SHARDS[0]);

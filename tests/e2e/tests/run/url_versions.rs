@@ -216,7 +216,7 @@ fn offline_starts_only_on_a_complete_version() -> anyhow::Result<()> {
         expect_way(&running, "preload")?;
         wait_for_line(&running, "/")?;
         machine
-            .processes("preload")?
+            .processes("loader")?
             .into_iter()
             .try_for_each(|pid| nix::sys::signal::kill(pid, Signal::SIGKILL))?;
         running.wait()?;

@@ -65,7 +65,7 @@ pub(super) fn run(mut command: Command, connection: BorrowedFd<'_>) -> io::Resul
     Ok(Launched::Failed(status.unwrap_or(1).clamp(1, tree::MAX_STATUS)))
 }
 
-/// Stops the launcher, the downloader and the seeder (which serves the model to other nodes). Waits until they exit.
+/// Stops the launcher and its loader. Waits until they exit.
 ///
 /// This process is a subreaper: when a child exits, it adopts that child's children. So the loop searches again each
 /// time.

@@ -12,6 +12,7 @@ use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::REPOSITORY;
 use e2e::process::kill_together;
 use e2e::{gpu, python, user};
+use nix::sys::signal::{Signal, kill};
 use oss_server::{Dialect, Fault, Object, Operation, Rule};
 
 use super::{SMALL_BYTES, Site};
@@ -347,7 +348,7 @@ fn the_start_after_a_kill_for_memory_goes_to_the_disk_and_says_why_slow() -> any
         until test -e ~/go; do sleep 0.02; done; exec dd if=/dev/zero of=/dev/null bs=300M count=1"#;
 
     // With `memory.oom.group`, as in Kubernetes, the kernel also kills the process that would record the kill.
-    for is_watcher_killed in [false, true] {
+    for is_loader_killed in [false, true] {
         let site = Site::new(Dialect::Oss, 60 * MIB)?;
         site.machine.install("vllm", ENGINE)?;
         let cgroup = MemoryCgroup::with_limit(400 * MIB)?;
@@ -355,10 +356,15 @@ fn the_start_after_a_kill_for_memory_goes_to_the_disk_and_says_why_slow() -> any
         let start = site.as_root().wrapped_by(wrappers.chain(user::SETPRIV.map(str::to_owned)));
         let start = start.arg("--disk-copy=off").arg("--no-observe");
 
-        let running = site.begin(start.clone())?;
+        let mut running = site.begin(start.clone())?;
         running.wait_for(IN_MEMORY)?;
-        if is_watcher_killed {
-            kill_together(&site.machine.processes("oom-watcher")?)?;
+        if is_loader_killed {
+            // The stopped loader keeps the model in memory until the kernel has killed the engine.
+            let loader = site.machine.processes("loader")?;
+            loader.iter().try_for_each(|pid| kill(*pid, Signal::SIGSTOP))?;
+            fs::write(site.machine.home().join("go"), "")?;
+            let has_exited = running.process().wait(TIMEOUT);
+            kill_together(&loader).and(has_exited)?;
         }
         let killed = site.finish(running)?;
         ensure!(cgroup.oom_kills()? == 1, "{}", killed.log_text());

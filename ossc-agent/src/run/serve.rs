@@ -1,53 +1,49 @@
 //! Serves a complete model to other nodes for as long as the user's program runs.
 //!
-//! `ossc-agent run` starts a program while a downloader process loads the program's model. The downloader also sends
-//! blocks of the model to *peers*, which are other nodes that load the same model. Once the downloader has exited, a
-//! late peer would have to fetch everything from the object store. So another helper process, the *seeder*, takes over
-//! the downloader's port.
-//!
-//! The long-running agent needs no seeder, because it keeps serving peers after its load.
+//! A download sends blocks of the model to its peers. Once it has ended, a late peer would have to fetch everything from
+//! the store. So this phase of the loader takes over the download's port. It also runs after a start without a download.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use super::job::{Helpers, Task};
+use super::loader::needs::{Claim, Need};
+use super::loader::{Loader, Phase};
 use super::model::Model;
-use super::program;
+use super::program::{self, Lifeline};
 use crate::agent::download::block_on;
 use crate::error::Error;
 use ossc_base::error_chain;
 use ossc_config::Config;
 use ossc_load::seed::Seed;
-use ossc_sys::standard_error;
 
-/// How often to check whether the load has ended. Until the seeder notices, nobody serves the peers, and they read from
+/// How often to check whether the load has ended. Until this phase notices, nobody serves the peers, and they read from
 /// the store instead.
 const LOAD_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to poll the program.
 const PROGRAM_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Starts the seeder, if the model has peers.
-pub(super) fn start(model: &Model, helpers: &Helpers) {
+/// Begins the phase, if the model has peers.
+pub(super) fn begin(model: &Model, loader: &Loader) {
     if model.config.peers.is_none() {
         return;
     }
 
-    let task = Task::Seed(Box::new(model.settings.clone()));
-    // `pass_on` lets the program inherit a socket, by which the seeder notices when the program has exited.
-    if let Err(error) = helpers.start(task).and_then(program::pass_on) {
+    if let Err(error) =
+        loader.begin(Phase::Serve(Box::new(model.settings.clone()))).and_then(program::pass_on)
+    {
         warn(&error);
     }
 }
 
-/// Serves the model until the process with the id `program` has exited. A failure to serve is only logged.
-pub(crate) fn seed(config: &Config, program: u32) {
+/// Serves the model until the program has exited. A failure to serve is only logged.
+pub(super) fn run(config: &Config, lifeline: &Lifeline, claim: &mut Claim) {
     // Each served file needs a descriptor. If the limit cannot be raised, the usual limit is enough for most models.
     ossc_sys::process::raise_nofile_limit().ok();
 
     let result = block_on(async {
         tokio::select! {
-            () = wait_for_exit(program) => Ok(()),
-            Err(error) = serve(config) => Err(error),
+            () = wait_for_exit(lifeline) => Ok(()),
+            Err(error) = serve(config, claim) => Err(error),
         }
     });
     if let Err(error) = result {
@@ -56,7 +52,7 @@ pub(crate) fn seed(config: &Config, program: u32) {
 }
 
 /// Waits until the model is complete, and then serves it.
-async fn serve(config: &Config) -> Result<Infallible, Error> {
+async fn serve(config: &Config, claim: &mut Claim) -> Result<Infallible, Error> {
     let mut seed = Seed::new(config).await?;
     // The model is served in the background for as long as `_peers` is alive.
     let _peers = loop {
@@ -67,14 +63,12 @@ async fn serve(config: &Config) -> Result<Infallible, Error> {
     };
 
     // Messages about nodes that join and leave do not belong in the program's log.
-    standard_error::close();
-    // Leave the working directory, so that its file system can be unmounted.
-    std::env::set_current_dir("/").ok();
+    claim.lower_to(Need::Process);
     std::future::pending().await
 }
 
-async fn wait_for_exit(program: u32) {
-    while program::is_alive(program) {
+async fn wait_for_exit(lifeline: &Lifeline) {
+    while lifeline.is_alive() {
         tokio::time::sleep(PROGRAM_INTERVAL).await;
     }
 }
