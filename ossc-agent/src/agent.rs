@@ -41,7 +41,7 @@ mod reexec;
 mod service;
 pub(crate) mod shared_order;
 mod startup;
-mod status_server;
+pub(crate) mod status_server;
 mod target_filter;
 pub(crate) mod telemetry;
 mod verify;

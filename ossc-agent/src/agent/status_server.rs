@@ -1,26 +1,31 @@
 //! Starts the server that reports the progress of a load.
 //!
-//! The server answers `ossc-agent status`, and serves HTTP if a TCP port is configured. It runs in three situations:
+//! The server answers `ossc-agent status`, and serves HTTP if a TCP port is configured. It runs in four situations:
 //! - In the agent.
 //! - In a plain download, which has no privileges.
 //! - In either of the two, while the layers of a container image are unpacked.
+//! - In the loader of `run`, once the model is complete. It then only serves HTTP.
 //!
 //! This module collects what the server needs: the components whose state it shows, the accepted host names, and the
 //! port.
 
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::Error;
+use ossc_base::Layout;
 use ossc_config::Config;
 use ossc_gate::GateMetrics;
 use ossc_load::{LayerStreams, Load};
 use ossc_modeldir::ModelFiles;
+use ossc_peer::Peers;
 use ossc_status::snapshot::LoaderKind;
-use ossc_status::{LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names};
+use ossc_status::{
+    CompleteModel, LoadComponents, LoadInfo, Server, ServerState, StatusCollector, own_host_names,
+};
 
 /// Binds the TCP port of the status server, if one is configured.
 ///
@@ -49,6 +54,21 @@ pub(super) fn serve_download(
     // A download is cancelled with a signal, and cannot evict files. So the server gets no channel for either.
     let state = ServerState { view: Arc::clone(&view), cancel: None, evict: None, hosts: hosts(config) };
     (view, start(state, &load.model, port))
+}
+
+/// Reports a complete model on the TCP port, if one is configured, for as long as the current runtime runs.
+pub(crate) fn serve_complete(
+    config: &Config,
+    files: Vec<(String, Layout)>,
+    peers: Option<Peers>,
+) -> Result<(), Error> {
+    let Some(port) = listen(config)? else { return Ok(()) };
+
+    let model_dir = config.files.model_dir.display().to_string();
+    let model =
+        CompleteModel { source: config.urls(), model_dir, files, peers, start_time: SystemTime::now() };
+    Ok(ossc_status::serve_complete(model, hosts(config), port)
+        .map_err(ossc_sys::Error::context("start the status server"))?)
 }
 
 /// The status server of a load that is unpacking image layers.

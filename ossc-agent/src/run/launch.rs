@@ -215,7 +215,7 @@ impl Launcher<'_> {
         variables.extend(config.run.variables.iter().cloned());
         // The loader runs for as long as the program has processes. This variable lets it find these processes, including
         // the workers that `ray start` leaves in the background.
-        if config.peers.is_some() || config.run.is_ray_node {
+        if serve::is_wanted(config) || config.run.is_ray_node {
             variables.push(program::mark(self.loader.program()));
         }
         execute(&config.command, variables)

@@ -43,7 +43,7 @@ pub(crate) enum Phase {
     Locks(LoadJob),
     /// Download a model for `run --sidecar`, and then serve it.
     Sidecar(Box<ModelSettings>),
-    /// Serve the complete model to peers while the program runs.
+    /// Serve the complete model to peers, and its metrics, while the program runs.
     Serve(Box<ModelSettings>),
     /// Remove a model's earlier versions from the cache, once the programs that use those versions have exited.
     Clean(Box<ModelSettings>),

@@ -1,7 +1,8 @@
-//! Serves a complete model to other nodes for as long as the user's program runs.
+//! Serves a complete model to peers, and its metrics, while the user's program runs.
 //!
-//! A download sends blocks of the model to its peers. Once it has ended, a late peer would have to fetch everything from
-//! the store. So this phase of the loader takes over the download's port. It also runs after a start without a download.
+//! A download does both by itself. Once it has ended, a late peer would have to fetch everything from the store, and
+//! Prometheus would find its target down. So this phase of the loader takes over the download's ports. It also runs
+//! after a start without a download.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use super::loader::{Loader, Phase};
 use super::model::Model;
 use super::program::{self, Lifeline};
 use crate::agent::download::block_on;
+use crate::agent::status_server;
 use crate::error::Error;
 use ossc_base::error_chain;
 use ossc_config::Config;
@@ -22,9 +24,14 @@ const LOAD_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to poll the program.
 const PROGRAM_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Begins the phase, if the model has peers.
+/// Whether the settings ask for anything that this phase serves.
+pub(super) fn is_wanted(config: &Config) -> bool {
+    config.peers.is_some() || config.status_address.is_some()
+}
+
+/// Begins the phase, if it is wanted.
 pub(super) fn begin(model: &Model, loader: &Loader) {
-    if model.config.peers.is_none() {
+    if !is_wanted(&model.config) {
         return;
     }
 
@@ -54,13 +61,22 @@ pub(super) fn run(config: &Config, lifeline: &Lifeline, claim: &mut Claim) {
 /// Waits until the model is complete, and then serves it.
 async fn serve(config: &Config, claim: &mut Claim) -> Result<Infallible, Error> {
     let mut seed = Seed::new(config).await?;
-    // The model is served in the background for as long as `_peers` is alive.
-    let _peers = loop {
-        match seed.start()? {
-            Some(peers) => break peers,
+    let mut model = loop {
+        match seed.open() {
+            Some(model) => break model,
             None => tokio::time::sleep(LOAD_INTERVAL).await,
         }
     };
+
+    let layouts = std::mem::take(&mut model.layouts);
+    // The model is served in the background for as long as `peers` is alive.
+    let peers = model.serve().inspect_err(|error| warn(error)).unwrap_or_default();
+
+    // The loader's own download has the HTTP port, from before it locks the model until after it has unlocked it.
+    claim.needs.ended(Need::Download).await;
+    if let Err(error) = status_server::serve_complete(config, layouts, peers.clone()) {
+        tracing::warn!(event = "option_ignored", "the program continues, but {}", error_chain(&error));
+    }
 
     // Messages about nodes that join and leave do not belong in the program's log.
     claim.lower_to(Need::Process);
@@ -75,5 +91,5 @@ async fn wait_for_exit(lifeline: &Lifeline) {
 
 fn warn(error: &dyn std::error::Error) {
     let error = error_chain(error);
-    tracing::warn!(event = "seeding_failed", error, "this node cannot serve its complete model to peers");
+    tracing::warn!(event = "seeding_failed", error, "this node cannot serve its complete model");
 }

@@ -258,8 +258,8 @@ fn try_load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Claim) -> 
     if let Some(cache) = &url_cache {
         cleaner::remove_unused(cache);
     }
-    if config.peers.is_some() {
-        // Serve the model to peers for as long as the sidecar runs, or until the takeover stops this process.
+    if serve::is_wanted(&config) {
+        // Serve the model for as long as the sidecar runs, or until the takeover stops this process.
         claim.lower_to(Need::WorkingDir);
         serve::run(&config, sidecar, claim);
     }

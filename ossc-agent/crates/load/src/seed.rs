@@ -51,28 +51,41 @@ impl<'a> Seed<'a> {
         Ok(Self { spec, listing: Some(listing) })
     }
 
-    /// Starts serving. Returns `None` if sharing is off, if a load is running in the model directory, or if a file is
-    /// missing.
-    pub fn start(&mut self) -> Result<Option<Peers>> {
+    /// Opens the model's files. Returns `None` if a load is running in the model directory, or if a file is missing.
+    pub fn open(&mut self) -> Option<OpenSeed<'a>> {
         let spec = self.spec;
         let model_dir = &spec.files.model_dir;
         // A load holds two locks. Every user can see `UsageLock`, whereas `is_locked` needs access to the lock file.
         let is_loading = UsageLock::is_held(model_dir) || ossc_modeldir::is_locked(model_dir);
-        let Some(peers) = &spec.peers else { return Ok(None) };
         if is_loading {
-            return Ok(None);
+            return None;
         }
 
         let records = ossc_modeldir::file_records(model_dir).unwrap_or_default();
         let complete = records.iter().filter(|record| record.is_complete());
         let records = complete.map(|record| (record.object().name.as_str(), record)).collect();
-        let files = match &mut self.listing {
+        match &mut self.listing {
             Some(listing) => open_in_cache(spec, listing, &records),
             None => open_in_directory(spec, &records),
-        };
-        let Some(files) = files else { return Ok(None) };
+        }
+    }
+}
 
-        Ok(Some(Peers::seed(peers, &peer_bridge::buckets(spec), files)?))
+/// A [`Seed`] whose model is complete.
+#[derive(Debug)]
+pub struct OpenSeed<'a> {
+    spec: &'a LoadSpec,
+    /// The name of each file of the model, with its division into blocks.
+    pub layouts: Vec<(String, Layout)>,
+    /// The files that peers may get.
+    offered: Vec<CompleteFile>,
+}
+
+impl OpenSeed<'_> {
+    /// Starts serving. Returns `None` if sharing is off.
+    pub fn serve(self) -> Result<Option<Peers>> {
+        let Some(peers) = &self.spec.peers else { return Ok(None) };
+        Ok(Some(Peers::seed(peers, &peer_bridge::buckets(self.spec), self.offered)?))
     }
 }
 
@@ -81,24 +94,32 @@ type Records<'a> = HashMap<&'a str, &'a FileRecord>;
 
 /// Opens the model's files in a plain directory. Returns `None` if any file is not recorded as complete.
 ///
-/// A file that has changed since it was loaded, or that cannot be opened, is left out.
-fn open_in_directory(spec: &LoadSpec, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
+/// A file that has changed since it was loaded, or that cannot be opened, is not offered.
+fn open_in_directory<'a>(spec: &'a LoadSpec, records: &Records<'_>) -> Option<OpenSeed<'a>> {
     let model_dir = &spec.files.model_dir;
-    let mut files = Vec::new();
+    let mut layouts = Vec::new();
+    let mut offered = Vec::new();
+
     for object in recorded::objects(spec, model_dir, None).ok()? {
         let record = records.get(object.name.as_str())?;
+        let (layout, crcs) = record.blocks();
+        layouts.push((object.name.clone(), layout));
+
         if let Ok(file) = ossc_sys::user_path::open(&model_dir.join(&object.name))
             && is_unchanged(record, &file)
         {
-            let (layout, crcs) = record.blocks();
-            files.push(CompleteFile::new(object, layout, file, crcs));
+            offered.push(CompleteFile::new(object, layout, file, crcs));
         }
     }
-    Some(files)
+    Some(OpenSeed { spec, layouts, offered })
 }
 
 /// Opens the model's files in a hub cache. Returns `None` if the cache still lacks any file.
-fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) -> Option<Vec<CompleteFile>> {
+fn open_in_cache<'a>(
+    spec: &'a LoadSpec,
+    listing: &mut Listing,
+    records: &Records<'_>,
+) -> Option<OpenSeed<'a>> {
     let Listing { objects, excluded, hub, .. } = listing;
     let hub = hub.as_mut()?;
     // Move the files that have arrived since the last call from `objects` to `hub.downloaded`.
@@ -127,7 +148,11 @@ fn open_in_cache(spec: &LoadSpec, listing: &mut Listing, records: &Records<'_>) 
         };
         Some(CompleteFile::new(object.clone(), layout, file, crcs))
     };
-    Some(hub.open_downloaded().into_iter().filter_map(to_complete_file).collect())
+    let offered = hub.open_downloaded().into_iter().filter_map(to_complete_file).collect();
+
+    let to_layout = |object: &Object| Some((object.name.clone(), Layout::new(object.size, block_size)?));
+    let layouts = hub.downloaded.iter().filter_map(to_layout).collect();
+    Some(OpenSeed { spec, layouts, offered })
 }
 
 /// Whether a file still matches its record.

@@ -13,10 +13,10 @@
 //! request whose `Host` header is not a name of this machine. Otherwise a web page could point its own DNS name at this
 //! server, and query the server through the user's browser (DNS rebinding).
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs};
 
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Body;
@@ -29,8 +29,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-use super::collect::{Detail, StatusCollector};
+use super::collect::{CompleteModel, Detail, StatusCollector};
 use super::prometheus;
+use super::snapshot::Snapshot;
 use ossc_base::text::escape_control;
 use ossc_base::{FileId, with_palette};
 use ossc_fetch::FileState;
@@ -76,6 +77,39 @@ pub struct ServerState {
     pub hosts: Vec<String>,
 }
 
+/// What a server reports on.
+#[derive(Debug)]
+pub(super) enum Subject {
+    Load(ServerState),
+    /// `hosts` is as in [`ServerState`].
+    Complete {
+        model: CompleteModel,
+        hosts: Vec<String>,
+    },
+}
+
+impl Subject {
+    fn hosts(&self) -> &[String] {
+        match self {
+            Self::Load(ServerState { hosts, .. }) | Self::Complete { hosts, .. } => hosts,
+        }
+    }
+
+    fn snapshot(&self) -> Snapshot {
+        match self {
+            Self::Load(state) => state.view.snapshot(Detail::Full),
+            Self::Complete { model, .. } => model.snapshot(),
+        }
+    }
+
+    fn metrics(&self) -> Result<String, fmt::Error> {
+        match self {
+            Self::Load(state) => prometheus::text(&state.view),
+            Self::Complete { model, .. } => prometheus::text_of_complete(model),
+        }
+    }
+}
+
 /// An operator's request to evict a file.
 #[derive(Debug)]
 pub struct EvictRequest {
@@ -104,16 +138,12 @@ pub struct PrefetchResult {
 }
 
 /// Answers one request.
-pub(super) async fn handle<B>(
-    state: &ServerState,
-    listener: Listener,
-    request: Request<B>,
-) -> Response<String>
+pub(super) async fn handle<B>(subject: &Subject, listener: Listener, request: Request<B>) -> Response<String>
 where
     B: Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    if listener == Listener::Tcp && !is_own_host(request.headers(), &state.hosts) {
+    if listener == Listener::Tcp && !is_own_host(request.headers(), subject.hosts()) {
         let text = "Unknown host name in the URL: use an IP address, localhost or the host name of this machine, or allow \
                     the name with --http-host.";
         return text_response(StatusCode::MISDIRECTED_REQUEST, text);
@@ -123,8 +153,8 @@ where
     let is_query = matches!(head.method, Method::GET | Method::HEAD);
     match (head.uri.path(), is_query) {
         ("/", true) => page_response(),
-        ("/status.json", true) => status_response(state),
-        ("/metrics", true) => match prometheus::text(&state.view) {
+        ("/status.json", true) => json_response(&subject.snapshot()),
+        ("/metrics", true) => match subject.metrics() {
             Ok(text) => response(StatusCode::OK, prometheus::CONTENT_TYPE, text),
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),
         },
@@ -132,7 +162,10 @@ where
         (route @ ("/cancel" | "/evict" | "/prefetch"), false)
             if listener == Listener::Socket && head.method == Method::POST =>
         {
-            control(state, route, body).await
+            match subject {
+                Subject::Load(state) => control(state, route, body).await,
+                Subject::Complete { .. } => text_response(StatusCode::CONFLICT, "The load has ended."),
+            }
         }
         ("/cancel" | "/evict" | "/prefetch", false) if listener == Listener::QuerySocket => text_response(
             StatusCode::FORBIDDEN,
@@ -302,10 +335,6 @@ fn page_response() -> Response<String> {
     let mut page = response(StatusCode::OK, "text/html; charset=utf-8", with_palette(PAGE));
     page.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_CSP));
     page
-}
-
-fn status_response(state: &ServerState) -> Response<String> {
-    json_response(&state.view.snapshot(Detail::Full))
 }
 
 fn method_not_allowed(listener: Listener) -> Response<String> {

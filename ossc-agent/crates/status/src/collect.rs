@@ -4,6 +4,8 @@
 //! only reads counters and copies state, and never changes the load. Once per second, it also records a *sample* of
 //! the bytes received so far. The speeds are computed from these samples.
 
+mod complete;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -11,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 
+pub use self::complete::CompleteModel;
 use super::reader_positions::PositionTracker;
 use super::snapshot::{
     AgentInfo, BlockProgress, ByteProgress, Connections, DiskBottleneck, DisplacedFile, EvictionStats,
@@ -254,9 +257,9 @@ impl StatusCollector {
         &self.components
     }
 
-    /// When the agent started, in seconds since 1970.
-    pub(super) fn start_unix_seconds(&self) -> f64 {
-        self.start_time.duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
+    /// When the agent started.
+    pub(super) fn start_time(&self) -> SystemTime {
+        self.start_time
     }
 
     /// Takes a sample of the speeds. Called every [`SAMPLE_INTERVAL`].
@@ -323,7 +326,7 @@ impl StatusCollector {
             refused,
             disk,
             version: VERSION,
-            agent: self.agent_info(),
+            agent: agent_info(self.load_info.kind, self.start_time, self.started.elapsed()),
             source: self.load_info.source.clone(),
             model_dir: self.load_info.model_dir.clone(),
             state: if is_complete { LoadState::Complete } else { LoadState::Loading },
@@ -377,17 +380,6 @@ impl StatusCollector {
     fn problems(&self) -> (Vec<RefusedFile>, Option<DiskBottleneck>) {
         let refused = lock(&self.refused);
         (refused.clone(), *lock(&self.disk))
-    }
-
-    fn agent_info(&self) -> AgentInfo {
-        AgentInfo {
-            kind: self.load_info.kind,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            pid: std::process::id(),
-            started: Timestamp::try_from(self.start_time)
-                .map_or_else(|_| String::new(), |at| format!("{at:.0}")),
-            uptime_seconds: self.started.elapsed().as_secs_f64(),
-        }
     }
 
     /// Returns the result of attaching the kernel lock (see `GateInfo::lock`). Returns `None` if there is no gate, or
@@ -514,6 +506,16 @@ impl StatusCollector {
             }
         };
         model.files().iter().zip(fetcher.file_states()).take(MAX_FILES).map(file_status).collect()
+    }
+}
+
+fn agent_info(kind: LoaderKind, start_time: SystemTime, uptime: Duration) -> AgentInfo {
+    AgentInfo {
+        kind,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        pid: std::process::id(),
+        started: Timestamp::try_from(start_time).map_or_else(|_| String::new(), |at| format!("{at:.0}")),
+        uptime_seconds: uptime.as_secs_f64(),
     }
 }
 

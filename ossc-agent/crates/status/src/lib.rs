@@ -21,10 +21,10 @@ mod text;
 
 pub use answer::{EvictRequest, EvictResult, PrefetchResult, ServerState, own_host_names};
 pub use client::{Client, Error};
-pub use collect::{LoadComponents, LoadInfo, StatusCollector};
+pub use collect::{CompleteModel, LoadComponents, LoadInfo, StatusCollector};
 pub use progress::ProgressReporter;
 pub use reader_positions::PositionTracker;
-pub use server::Server;
+pub use server::{Server, serve_complete};
 pub use snapshot::DiskBottleneck;
 pub use terminal::Terminal;
 pub use text::{WindowSize, text, text_for_window};

@@ -6,6 +6,7 @@
 //! docs/concepts/how-it-works.md#terms explains the terms in the help texts, such as held, gate and keeper.
 
 use std::fmt;
+use std::time::SystemTime;
 
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -13,7 +14,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::collect::{Detail, StatusCollector};
+use super::collect::{CompleteModel, Detail, StatusCollector};
 use super::snapshot::{PeerSharing, Snapshot, WarmupStats};
 use ossc_telemetry::metrics::Labels;
 
@@ -25,7 +26,7 @@ pub(super) fn text(collector: &StatusCollector) -> Result<String, fmt::Error> {
     let snapshot = collector.snapshot(Detail::Summary);
 
     let mut registry = Registry::with_prefix("ossc");
-    register_load(&mut registry, &snapshot, collector.start_unix_seconds());
+    register_load(&mut registry, &snapshot, collector.start_time());
     register_evictions(&mut registry, &snapshot, collector);
     if let Some(warming) = &snapshot.warming {
         register_warming(&mut registry, warming);
@@ -43,14 +44,30 @@ pub(super) fn text(collector: &StatusCollector) -> Result<String, fmt::Error> {
     Ok(text)
 }
 
-/// Registers the metrics of the load's progress. `started` is the agent's start time, in seconds since 1970.
-fn register_load(registry: &mut Registry, snapshot: &Snapshot, started: f64) {
+/// The metrics of a complete model as text. Those of a download are left out.
+pub(super) fn text_of_complete(model: &CompleteModel) -> Result<String, fmt::Error> {
+    let snapshot = model.snapshot();
+
+    let mut registry = Registry::with_prefix("ossc");
+    register_load(&mut registry, &snapshot, model.start_time);
+    if let Some(sharing) = &snapshot.peers {
+        register_peers(&mut registry, sharing);
+    }
+
+    let mut text = String::new();
+    encode(&mut text, &registry)?;
+    Ok(text)
+}
+
+/// Registers the metrics of the load's progress.
+fn register_load(registry: &mut Registry, snapshot: &Snapshot, start_time: SystemTime) {
     // By Prometheus's convention, an info metric always has the value 1, and carries its information in a label.
     let build: Family<Labels<1>, Gauge> = Family::default();
     build.get_or_create(&[("version", snapshot.agent.version.clone())]).set(1);
     registry.register("build_info", "The agent's version, as a label", build);
 
-    let start = ConstGauge::new(started);
+    let since_1970 = start_time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let start = ConstGauge::new(since_1970.as_secs_f64());
     registry.register_with_unit(
         "start_time",
         "Start time of the agent, in seconds since 1970",

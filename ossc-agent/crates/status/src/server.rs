@@ -35,8 +35,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use super::answer::{self, CONTROL_SOCKET, Listener, ServerState};
-use super::collect::SAMPLE_INTERVAL;
+use super::answer::{self, CONTROL_SOCKET, Listener, ServerState, Subject};
+use super::collect::{CompleteModel, SAMPLE_INTERVAL};
 use super::discovery::{self, SocketKind};
 use super::snapshot::LoaderKind;
 use ossc_sys::{privileges, procfs, unix_socket};
@@ -87,7 +87,7 @@ impl Server {
         let (shutdown, shutdown_requested) = oneshot::channel();
         let thread = privileges::spawn("ossc-status", privileges::NONE, move || {
             let runtime = ManuallyDrop::into_inner(runtime);
-            let serve = serve(Arc::new(state), sockets, port);
+            let serve = serve(state, sockets, port);
             let outcome = runtime.block_on(async {
                 tokio::select! {
                     outcome = serve => outcome,
@@ -130,6 +130,17 @@ impl Drop for Server {
             );
         }
     }
+}
+
+/// Reports a complete model on the TCP port, for as long as the current runtime runs.
+///
+/// There is no Unix socket, because a socket tells `ossc-agent status` and other loads that a load is running. `hosts`
+/// is as in [`ServerState`].
+///
+/// # Errors
+/// If the runtime cannot watch the port.
+pub fn serve_complete(model: CompleteModel, hosts: Vec<String>, port: TcpListener) -> io::Result<()> {
+    spawn_tcp(Arc::new(Subject::Complete { model, hosts }), port)
 }
 
 /// A function that decides what the client of a connection may do.
@@ -198,30 +209,31 @@ fn is_administrator(client: BorrowedFd<'_>) -> bool {
 
 /// Accepts connections on all listeners, and records a sample of the download speed at each interval. Returns only if a
 /// listener cannot be set up.
-async fn serve(state: Arc<ServerState>, sockets: Vec<Socket>, port: Option<TcpListener>) -> io::Result<()> {
+async fn serve(state: ServerState, sockets: Vec<Socket>, port: Option<TcpListener>) -> io::Result<()> {
+    let view = Arc::clone(&state.view);
+    let subject = Arc::new(Subject::Load(state));
+
     for Socket { listener, authorize } in sockets {
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
         // Dropping the handle does not stop the task.
-        drop(tokio::spawn(accept_unix(Arc::clone(&state), listener, authorize)));
+        drop(tokio::spawn(accept_unix(Arc::clone(&subject), listener, authorize)));
     }
 
     if let Some(port) = port {
-        port.set_nonblocking(true)?;
-        let port = tokio::net::TcpListener::from_std(port)?;
-        drop(tokio::spawn(accept_tcp(Arc::clone(&state), port)));
+        spawn_tcp(subject, port)?;
     }
 
     let mut tick = interval(SAMPLE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         tick.tick().await;
-        state.view.sample();
+        view.sample();
     }
 }
 
 /// Accepts connections on a Unix socket, and serves the clients that `authorize` admits.
-async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, authorize: Authorize) {
+async fn accept_unix(subject: Arc<Subject>, socket: tokio::net::UnixListener, authorize: Authorize) {
     // Clients that may only query have a separate limit on connections. Otherwise such clients, for example in a
     // container, could use up all connections and lock out the administrator.
     let control_slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
@@ -233,8 +245,10 @@ async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, 
         // `Ok(None)` means that the client runs as root or as this process's user.
         match ossc_modeldir::unauthorized_uid(stream.as_fd()) {
             Ok(None) => match authorize(stream.as_fd()) {
-                Some(Listener::Socket) => serve_connection(&state, Listener::Socket, stream, &control_slots),
-                Some(listener) => serve_connection(&state, listener, stream, &query_slots),
+                Some(Listener::Socket) => {
+                    serve_connection(&subject, Listener::Socket, stream, &control_slots)
+                }
+                Some(listener) => serve_connection(&subject, listener, stream, &query_slots),
                 None => {}
             },
             rejected => {
@@ -253,13 +267,21 @@ async fn accept_unix(state: Arc<ServerState>, socket: tokio::net::UnixListener, 
     }
 }
 
+/// Accepts connections on the TCP port, in a task of the current runtime.
+fn spawn_tcp(subject: Arc<Subject>, port: TcpListener) -> io::Result<()> {
+    port.set_nonblocking(true)?;
+    let port = tokio::net::TcpListener::from_std(port)?;
+    drop(tokio::spawn(accept_tcp(subject, port)));
+    Ok(())
+}
+
 /// Accepts and serves connections on the TCP port.
-async fn accept_tcp(state: Arc<ServerState>, port: tokio::net::TcpListener) {
+async fn accept_tcp(subject: Arc<Subject>, port: tokio::net::TcpListener) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
 
     loop {
         let Some((stream, _)) = accepted_or_delay(port.accept().await).await else { continue };
-        serve_connection(&state, Listener::Tcp, stream, &slots);
+        serve_connection(&subject, Listener::Tcp, stream, &slots);
     }
 }
 
@@ -281,17 +303,17 @@ async fn accepted_or_delay<T>(accepted: io::Result<T>) -> Option<T> {
 
 /// Answers one request on a connection, in a separate task. Closes the connection if no slot is free.
 fn serve_connection(
-    state: &Arc<ServerState>,
+    subject: &Arc<Subject>,
     listener: Listener,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     slots: &Arc<Semaphore>,
 ) {
     let Ok(slot) = Arc::clone(slots).try_acquire_owned() else { return };
 
-    let state = Arc::clone(state);
+    let subject = Arc::clone(subject);
     let answer = service_fn(move |request| {
-        let state = Arc::clone(&state);
-        async move { Ok::<_, Infallible>(answer::handle(&state, listener, request).await) }
+        let subject = Arc::clone(&subject);
+        async move { Ok::<_, Infallible>(answer::handle(&subject, listener, request).await) }
     });
 
     let mut http = http1::Builder::new();

@@ -15,7 +15,7 @@ use ossc_peer::{PeerBytes, PeerRequests, PeerSummary};
 pub const VERSION: u32 = 2;
 
 /// The load at one moment.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The version of this format, which is [`VERSION`].
     pub version: u32,
@@ -122,7 +122,7 @@ pub enum LoaderKind {
 }
 
 /// The process that loads.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct AgentInfo {
     /// Whether the process is the privileged agent or a plain download.
     pub kind: LoaderKind,
@@ -137,10 +137,11 @@ pub struct AgentInfo {
 }
 
 /// State of a load, or of one file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoadState {
     /// Bytes are missing.
+    #[default]
     Loading,
     /// Every file has been downloaded completely. Some files may have been evicted since.
     Complete,

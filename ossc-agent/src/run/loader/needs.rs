@@ -29,7 +29,11 @@ pub(in crate::run) enum Need {
 pub(in crate::run) struct Needs([watch::Sender<()>; 4]);
 
 /// What one phase needs, until this value is dropped.
-pub(in crate::run) struct Claim(Vec<watch::Receiver<()>>);
+pub(in crate::run) struct Claim {
+    /// The claims of all phases, including this one.
+    pub(in crate::run) needs: Needs,
+    receivers: Vec<watch::Receiver<()>>,
+}
 
 impl Needs {
     /// Runs a phase on a thread of this name. The phase's claim ends when `work` returns.
@@ -39,7 +43,8 @@ impl Needs {
         need: Need,
         work: impl FnOnce(&mut Claim) + Send + 'static,
     ) -> io::Result<()> {
-        let mut claim = Claim(self.0[..=need as usize].iter().map(watch::Sender::subscribe).collect());
+        let receivers = self.0[..=need as usize].iter().map(watch::Sender::subscribe).collect();
+        let mut claim = Claim { needs: self.clone(), receivers };
 
         let thread = thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
         thread.spawn(move || work(&mut claim)).map(drop)
@@ -54,7 +59,7 @@ impl Needs {
 impl Claim {
     /// Gives up every need that comes after `need`.
     pub(in crate::run) fn lower_to(&mut self, need: Need) {
-        self.0.truncate(need as usize + 1);
+        self.receivers.truncate(need as usize + 1);
     }
 }
 

@@ -60,14 +60,9 @@ async fn serve_launcher(
 
         program = Some(context.program);
         let report_error = *report_error.get_or_insert_with(|| start_log(&context));
-        let beginning = Beginning {
-            lifeline: Lifeline::new(context.program, socket),
-            stop,
-            needs: needs.clone(),
-            report_error,
-        };
+        let beginning = Beginning { lifeline: Lifeline::new(context.program, socket), stop, report_error };
         // The launcher notices that the phase's socket closes, and the other phases continue.
-        if let Err(error) = beginning.spawn(phase) {
+        if let Err(error) = beginning.spawn(phase, needs) {
             report_error(&ossc_sys::Error::context("start a thread of the loader")(error).into());
         }
     }
@@ -126,12 +121,11 @@ async fn wind_down(needs: &Needs, program: u32) {
 struct Beginning {
     lifeline: Lifeline,
     stop: StopSignals,
-    needs: Needs,
     report_error: ReportError,
 }
 
 impl Beginning {
-    fn spawn(self, phase: Phase) -> io::Result<()> {
+    fn spawn(self, phase: Phase, needs: &Needs) -> io::Result<()> {
         // top(1) shows the names of threads.
         let (name, need) = match phase {
             Phase::Library(_) => ("ossc-library", Need::Download),
@@ -143,7 +137,6 @@ impl Beginning {
             Phase::Clean(_) => ("ossc-cleaner", Need::WorkingDir),
         };
 
-        let needs = self.needs.clone();
         let report_error = self.report_error;
         needs.spawn(name, need, move |claim| match self.carry_out(phase, claim) {
             Ok(()) | Err(Error::Interrupted(_)) => {}
@@ -152,11 +145,11 @@ impl Beginning {
     }
 
     fn carry_out(self, phase: Phase, claim: &mut Claim) -> Result<(), Error> {
-        let Self { lifeline, stop, needs, report_error } = self;
+        let Self { lifeline, stop, report_error } = self;
 
         match phase {
             Phase::Library(LoadJob { settings, listing }) => {
-                let program = downloader::Program::new(lifeline, stop, needs);
+                let program = downloader::Program::new(lifeline, stop, claim.needs.clone());
                 downloader::run(
                     &settings.for_library()?,
                     listing.map(SourceAnswer::Listed),

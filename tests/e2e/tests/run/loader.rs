@@ -1,21 +1,26 @@
 //! Tests of the one process that works beside the program, and of what it gives up.
 
 use std::fs;
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, Build, TIMEOUT, exit};
 use e2e::eventually::eventually;
 use e2e::origin::{PREFIX, from_store, shards};
+use e2e::status_client::{metrics, render_page, status};
 use e2e::user;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oss_server::{Config, Dialect, Object};
 
-use super::machine::{Machine, wait_for_line};
-use super::nodes::{KEY, enter_network};
+use super::VLLM;
+use super::machine::{Machine, WEIGHT_BYTES, wait_for_line};
+use super::nodes::{self, KEY, SHARD_BYTES, enter_network, node, start_and_read};
 use crate::MIB;
 
+/// The address for `--http`, in a test with a network of its own.
+const HTTP: &str = "127.0.0.1:9464";
 /// Reads its weights, and stays unless `EXIT` is set.
 const ENGINE: &str = r#"#!/bin/sh -e
 cat "$2"/*.bin >/dev/null; echo read
@@ -124,6 +129,77 @@ fn after_its_download_the_loader_holds_nothing_of_the_model_and_a_signal_ends_it
         eventually(|| machine.processes("loader")?.is_empty().then_some(()).context("it still runs"))?;
         ensure!(running.process().is_running()?, "the program has ended too");
         running.terminate()?;
+        machine.wait_until_idle()?;
+    }
+    Ok(())
+}
+
+/// Waits until the loader reports a complete model without a download, and returns its status.
+fn status_after_load(port: SocketAddr) -> anyhow::Result<serde_json::Value> {
+    eventually(|| {
+        let status = status(port)?;
+        ensure!(status["state"] == "complete" && status["sources"] == serde_json::json!([]), "{status}");
+        Ok(status)
+    })
+}
+
+#[test]
+fn a_user_serves_peers_and_metrics_for_as_long_as_the_program_runs() -> anyhow::Result<()> {
+    let machine = nodes::machine()?;
+    let port: SocketAddr = HTTP.parse()?;
+
+    for (late_node, case) in [(1, "after a download"), (2, "after a start with a complete copy")] {
+        let (first, _) = start_and_read(&machine, &node(&machine, 0).option("--http", HTTP))?;
+        let status = status_after_load(port).context(case)?;
+        let loader = only_loader(&machine)?;
+        ensure!(status["agent"]["pid"] == loader.as_raw(), "{case}: {status}");
+        ensure!(
+            status["bytes"]["ready"] == 2 * SHARD_BYTES && status["files_complete"] == 2,
+            "{case}: {status}"
+        );
+
+        let credentials = fs::read_to_string(format!("/proc/{loader}/status"))?;
+        ensure!(credentials.contains(&format!("Uid:\t{0}\t{0}\t", user::ID)), "{credentials}");
+
+        let (late, from_store) = start_and_read(&machine, &node(&machine, late_node))?;
+        ensure!(from_store <= SHARD_BYTES / 10, "{case}: the store has sent {from_store} bytes");
+        eventually(|| {
+            let samples = metrics(port)?;
+            let served = samples.get("ossc_peer_served_bytes_total").context("no counter")?;
+            ensure!(*served >= f64::from(u32::try_from(SHARD_BYTES)?) * 1.9, "{case}: {samples:?}");
+            Ok(())
+        })?;
+
+        nodes::end(&machine, [first, late])?;
+        ensure!(TcpStream::connect(port).is_err(), "{case}: the port is still open");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_page_and_the_metrics_of_a_hubs_model_need_no_peers_slow() -> anyhow::Result<()> {
+    enter_network()?;
+    let machine = Machine::with_hub(&[])?;
+    machine.install("vllm", "#!/bin/sh\nexec sleep 600\n")?;
+    let port: SocketAddr = HTTP.parse()?;
+
+    for case in ["after a download", "after a start with a complete copy"] {
+        let running = machine.run().option("--http", HTTP).command(VLLM).spawn()?;
+        let status = status_after_load(port).context(case)?;
+        ensure!(
+            status["files_complete"] == 4 && status["bytes"]["ready"].as_u64() > Some(2 * WEIGHT_BYTES),
+            "{status}"
+        );
+        ensure!(
+            metrics(port)?.get("ossc_ready_bytes").copied() == status["bytes"]["total"].as_f64(),
+            "{case}"
+        );
+
+        let page = render_page(port, machine.site.state_dir())?;
+        ensure!(page.contains("data-state=\"complete\"") && page.contains("config.json"), "{case}: {page}");
+
+        let log = running.terminate()?.log_text();
+        ensure!(!log.contains("option_ignored"), "{case}: {log}");
         machine.wait_until_idle()?;
     }
     Ok(())
