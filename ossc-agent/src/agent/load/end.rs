@@ -106,23 +106,46 @@ impl AgentLoop<'_> {
     /// keeper outlives the agent, the readers get an error in this mode too.
     async fn stop_parts(&mut self) -> Result<Option<End>, Error> {
         let is_incomplete = self.load.model.files().iter().any(|file| file.lacks_bytes());
-        let mut is_handed_over =
+        let wants_handover =
             self.shutdown_mode == ShutdownMode::HandOver && is_incomplete && !self.is_unread_update();
-        if !is_handed_over {
+        if !wants_handover {
             self.fail_readers();
         }
 
         // Whether the container or the machine is stopping too matters only if some file is incomplete.
         let shutdown = if is_incomplete { Shutdown::detect() } else { Shutdown::Process };
-        if is_handed_over {
-            let is_last_holder = self.fail_readers_if_last(shutdown);
-            is_handed_over = !is_last_holder;
-        }
-        // From here on, a failed fetch must not fail its readers, because the next agent will serve them.
-        if is_handed_over && let Some(protection) = &self.parts.protection {
-            protection.gate().keep_on_failure();
+        let can_hand_over = wants_handover && self.prepare_handover(shutdown);
+
+        self.stop_fetching(shutdown).await?;
+        if can_hand_over && self.hand_over_readers().await {
+            return Ok(None);
         }
 
+        // An update (a load that replaces an earlier version) ends with a second listing of the source, which detects
+        // an upload that was still running. The event loop normally makes this check, but the program may have exited
+        // before the loop got to it.
+        self.check_source().await;
+        let protection = self.parts.protection.take();
+        self.release_readers(protection)?;
+        self.finish_peers().await;
+        Ok(Some(self.classify_end(shutdown)))
+    }
+
+    /// Keeps the readers blocked for the next agent. If no keeper outlives this agent, fails them and returns false.
+    fn prepare_handover(&mut self, shutdown: Shutdown) -> bool {
+        if self.fail_readers_if_last(shutdown) {
+            return false;
+        }
+
+        // From here on, a failed fetch must not fail its readers, because the next agent will serve them.
+        if let Some(protection) = &self.parts.protection {
+            protection.gate().keep_on_failure();
+        }
+        true
+    }
+
+    /// Stops everything that writes to the model's files, and waits for the blocks in flight.
+    async fn stop_fetching(&mut self, shutdown: Shutdown) -> Result<(), Error> {
         if !self.config.sync_at_exit {
             self.load.model.cancel_sync();
         }
@@ -151,22 +174,7 @@ impl AgentLoop<'_> {
             // published as a complete version. No fetch is running any more, so this revocation is final.
             self.load.model.revoke_update()?;
         }
-
-        if is_handed_over {
-            let has_keeper_taken_over = self.hand_over_readers().await;
-            if has_keeper_taken_over {
-                return Ok(None);
-            }
-        }
-
-        // An update (a load that replaces an earlier version) ends with a second listing of the source, which detects
-        // an upload that was still running. The event loop normally makes this check, but the program may have exited
-        // before the loop got to it.
-        self.check_source().await;
-        let protection = self.parts.protection.take();
-        self.release_readers(protection)?;
-        self.finish_peers().await;
-        Ok(Some(self.classify_end(shutdown)))
+        Ok(())
     }
 
     /// Classifies the end of a load that no other agent continues.
