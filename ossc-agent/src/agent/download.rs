@@ -73,26 +73,28 @@ pub(crate) fn log_completion(download: &Download) {
     }
 }
 
-/// Runs `work` on its own event loop, and fails with [`Error::Interrupted`] if SIGINT or SIGTERM arrives.
+/// Runs `work` on its own event loop. If SIGINT or SIGTERM arrives, drops it and fails with [`Error::Interrupted`].
+///
+/// A download must not be dropped, because it has steps left after a signal. It needs [`with_stop_signals`].
+pub(crate) fn unless_stopped<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    with_stop_signals(async |stop| stop.interrupt(work).await)
+}
+
+/// Runs `work`, which reacts to the signals itself, to its end. Fails with [`Error::Interrupted`] if one has arrived.
 ///
 /// The signals are caught explicitly, because process 1 of a container would otherwise ignore them.
-pub(crate) fn unless_stopped<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+pub(crate) fn with_stop_signals<T>(
+    work: impl AsyncFnOnce(&mut StopSignals) -> Result<T, Error>,
+) -> Result<T, Error> {
     block_on(async {
         let mut stop = StopSignals::listen()?;
-        // Poll `work` first, so that a running download sees the signal before this function does, and shuts down
-        // cleanly.
-        let result = tokio::select! {
-            biased;
-            result = work => Some(result),
-            // For `StopSignals`, this method returns when a signal arrives.
-            _ = stop.next_demand() => None,
-        };
+        let result = work(&mut stop).await;
 
         // The signal takes precedence over an error, because after an error the caller might start the program without
         // its model.
-        match (stop.finish().await, result) {
-            (None, Some(result)) => result,
-            (signal, _) => Err(Error::Interrupted(signal.unwrap_or(Signal::SIGTERM))),
+        match stop.finish().await {
+            Some(signal) => Err(Error::Interrupted(signal)),
+            None => result,
         }
     })
 }
@@ -133,6 +135,21 @@ impl StopSignals {
         let interrupt = listen(SignalKind::interrupt())?;
         let terminate = listen(SignalKind::terminate())?;
         Ok(Self { interrupt, terminate, received: None })
+    }
+
+    /// Runs `work`. Drops it and fails with [`Error::Interrupted`] if a signal arrives, or has arrived before.
+    pub(crate) async fn interrupt<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        if self.received.is_none() {
+            tokio::select! {
+                biased;
+                result = work => return result,
+                _ = self.next_demand() => {}
+            }
+        }
+        Err(Error::Interrupted(self.received.unwrap_or(Signal::SIGTERM)))
     }
 
     /// Pauses for `duration`, or until a signal arrives. Returns whether one has arrived.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::attempt::Attempt;
 use crate::agent::FirstLine;
-use crate::agent::download::{StopSignals, unless_stopped, with_monitor};
+use crate::agent::download::{StopSignals, with_monitor, with_stop_signals};
 use crate::error::{Error, LoadError};
 use crate::run::choice::Facts;
 use crate::run::model::Model;
@@ -72,8 +72,7 @@ fn download(model: &mut Model, reason: &str) -> Attempt {
     model.forget_answer();
 
     let Model { config, is_announced, .. } = model;
-    let attempt = unless_stopped(async {
-        let stop = StopSignals::listen()?;
+    let attempt = with_stop_signals(async |stop| {
         download_or_join(config, answer, Observer { reason, is_announced, objects: Vec::new(), stop }).await
     });
     Terminal::set_shared(true);
@@ -88,11 +87,11 @@ async fn download_or_join(
     mut observer: Observer<'_>,
 ) -> Result<Attempt, Error> {
     let model_dir = &config.files.model_dir;
-    if is_served(config).await? {
+    if observer.stop.interrupt(is_served(config)).await? {
         // Check that the agent serves the source's current version. A directory in a cache never changes its version,
         // so skip the check for a model hub's cache, and for ossc's own cache (where `config.version` is set).
         if config.hub_client() == HubClient::None && config.version.is_none() {
-            served_version::check(config, answer).await?;
+            observer.stop.interrupt(async { Ok(served_version::check(config, answer).await?) }).await?;
         }
         FirstLine::OtherLoad.log(config);
         return Ok(Attempt::Ready(Vec::new()));
@@ -108,7 +107,7 @@ async fn download_or_join(
             FirstLine::OtherLoad.log(config);
         }
         Err(Error::Load(LoadError::ModelDir(DirError::Busy { .. }))) => {
-            wait_for_other_load(config).await?;
+            observer.stop.interrupt(wait_for_other_load(config)).await?;
             return Ok(Attempt::Unavailable(BUSY.to_owned()));
         }
         Err(error) => return Err(error),
@@ -158,7 +157,7 @@ struct Observer<'a> {
     /// Whether that line has been logged already, perhaps by an earlier attempt.
     is_announced: &'a mut bool,
     objects: Vec<Object>,
-    stop: StopSignals,
+    stop: &'a mut StopSignals,
 }
 
 impl Observer<'_> {
