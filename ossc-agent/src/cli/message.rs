@@ -5,7 +5,7 @@
 //!
 //! Control characters are escaped, because a message may quote names that come from a bucket or from another user.
 //!
-//! A message may end in advice, as in `problem; hint: advice`. Each such *hint* gets a line of its own:
+//! A message may end in advice, as in `problem; hint: advice`. Each such hint gets a line of its own:
 //!
 //! ```text
 //! ossc-agent: problem
