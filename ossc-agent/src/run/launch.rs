@@ -76,9 +76,8 @@ impl Launcher<'_> {
         // A command may name several models. Provide the first model last, because only that model can use an agent or
         // the library, and providing it may start the program.
         //
-        // A *companion* is a further model that the command names by a URL, such as an adapter. Providing it replaces
-        // that URL with a local path, which no longer counts as a model. Going backwards keeps the indexes of the
-        // remaining models valid.
+        // Providing a companion replaces that URL with a local path, which no longer counts as a model. Going backwards
+        // keeps the indexes of the remaining models valid.
         let mut flags = self.flags.clone();
         for model_index in (1..model.config.run.model_count).rev() {
             let mut further = Model::read(&Flags { model_index, ..flags.clone() }, self.environment)?;

@@ -1,9 +1,9 @@
 //! Speeds up a program's start by reading its libraries into the page cache early.
 //!
-//! `ossc-agent run PROGRAM` starts a helper process beside the program, and this code runs in the helper. A *start
-//! record* lists the files that a program read while it started, except for the model's files. The helper reads the
-//! files in the record of the previous start, so that the program finds them cached. Meanwhile the helper observes the
-//! program, and writes the record for the next start.
+//! `ossc-agent run PROGRAM` starts a helper process beside the program, and this code runs in the helper. A
+//! [start record](ossc_order::StartRecord) leaves out the model's files. The helper reads the files in the record of
+//! the previous start, so that the program finds them cached. Meanwhile the helper observes the program, and writes the
+//! record for the next start.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

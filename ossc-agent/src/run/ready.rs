@@ -5,7 +5,7 @@
 //! - [`sample`] reads from /proc whether the program is busy, and whether it has the weights open.
 //! - [`ports`] finds the ports on which the program listens.
 //! - [`wait_mark`] shows when the program waits for the model. The downloading process signals such a wait with a file
-//!   lock, called a *mark*.
+//!   lock.
 //! - [`bytecode`] finds out whether Python had to compile its modules.
 //!
 //! [`Readiness`] decides from these observations when the program is ready. If the program exits first, nothing is

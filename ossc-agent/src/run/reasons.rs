@@ -1,9 +1,8 @@
 //! Explains to the user why `run` cannot start its program during the download.
 //!
-//! `ossc-agent run` has several *ways* to start a program before the model is complete. In each of them, the program
-//! must wait when it reaches missing bytes. A privileged process, the *agent*, makes the program wait in the kernel.
-//! Without privileges, a preloaded *library* makes the program wait. If no such way works, `run` downloads first, and
-//! logs the reason.
+//! `ossc-agent run` has several ways to start a program before the model is complete. In each of them, the program must
+//! wait when it reaches missing bytes. An agent makes the program wait in the kernel. Without privileges, a preloaded
+//! library makes the program wait. If no such way works, `run` downloads first, and logs the reason.
 
 use std::fmt;
 

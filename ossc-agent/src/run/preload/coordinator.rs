@@ -2,12 +2,12 @@
 //!
 //! The OSS Connector is another model loader, which ossc can replace. Its users set `LD_PRELOAD`, `OSS_PATH` and
 //! `MODEL_DIR`, and then start their program directly instead of through `run`. So nothing has started the download.
-//! ossc's preloaded library therefore starts a helper process, the *coordinator*, which starts the *downloader*.
+//! ossc's preloaded library therefore starts a coordinator, which starts the downloader.
 //!
-//! One coordinator serves one *tree*, a program with all its descendants. A tree gets further coordinators if it uses
-//! another `MODEL_DIR` or another choice of files. Each process asks the coordinator before it uses the directory, even
-//! if the process runs as another user. `request` parses these requests, and `model` decides whether the directory is
-//! first compared with its source. `ossc_preload::protocol::tree` defines the messages.
+//! One coordinator serves one [tree](ossc_preload::protocol::tree). A tree gets further coordinators if it uses another
+//! `MODEL_DIR` or another choice of files. Each process asks the coordinator before it uses the directory, even if the
+//! process runs as another user. `request` parses these requests, and `model` decides whether the directory is first
+//! compared with its source. `ossc_preload::protocol::tree` defines the messages.
 //!
 //! The coordinator lives as long as the tree. It keeps the downloader alive, because the downloader's memory may hold
 //! the only copy of the model.

@@ -4,13 +4,13 @@
 //! positive, the launcher starts the program with ossc's library in `LD_PRELOAD`. Otherwise the launcher tries another
 //! way to start the program.
 //!
-//! Until a file is complete, a link called a *placeholder* has the file's name. When the program opens a placeholder,
-//! the library waits for the file. The downloader answers the library, and lives as long as the program needs files.
+//! Until a file is complete, a placeholder has the file's name. When the program opens a placeholder, the library waits
+//! for the file. The downloader answers the library, and lives as long as the program needs files.
 //!
 //! Several launchers may want the same model at once, and each has its own downloader. One downloader owns the model
-//! directory and performs the download, or *load*. The others are *standbys*, and one of them continues the load if the
-//! owner exits or is killed. A model in memory is lost when the owner exits. So in that case, the owner keeps running
-//! for the programs of the standbys too.
+//! directory and performs the load. The others are *standbys*, and one of them continues the load if the owner exits or
+//! is killed. A model in memory is lost when the owner exits. So in that case, the owner keeps running for the programs
+//! of the standbys too.
 
 use std::fs::File;
 use std::io;

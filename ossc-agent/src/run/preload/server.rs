@@ -1,10 +1,11 @@
 //! Makes a program wait for the model files that are still being downloaded.
 //!
-//! Without privileges, `ossc-agent run` starts the program with ossc's `LD_PRELOAD` *library*. When the program opens
-//! an incomplete file, the library connects to this server. The server delays its answer until the bytes have arrived.
-//! Such a waiting program is called a *held* reader.
+//! Without privileges, `ossc-agent run` starts the program with ossc's `LD_PRELOAD` library. When the program opens an
+//! incomplete file, the library connects to this server. The server delays its answer until the bytes have arrived. The
+//! program counts as a held reader meanwhile.
 //!
-//! The server also tells the *learner* in which order the files are opened, so that a later load can follow that order.
+//! The server also tells the [learner](crate::agent::learn) in which order the files are opened, so that a later load
+//! can follow that order.
 //!
 //! The server runs on its own thread, because the download's thread may block on the disk. `ossc_preload::protocol`
 //! defines the messages.
@@ -239,8 +240,8 @@ fn find<'a>(by_name: &'a HashMap<Vec<u8>, Arc<File>>, name: &[u8]) -> Option<&'a
 }
 
 impl Server {
-    /// Creates the placeholders (the links that stand in for incomplete files), and starts the thread that answers the
-    /// library. The thread answers until the returned server is dropped.
+    /// Creates the placeholders, and starts the thread that answers the library. The thread answers until the returned
+    /// server is dropped.
     pub(super) fn start(
         identity: Identity,
         Load { model, fetcher, placement, .. }: &Load,

@@ -1,8 +1,8 @@
 //! The result of trying one way to start the program.
 //!
-//! `ossc-agent run` starts a program while the program's model loads. There are several *ways* to do so, such as
-//! starting an agent, preloading a library, or downloading the model first. The result of one way tells `run` whether
-//! to try another way.
+//! `ossc-agent run` starts a program while the program's model loads. There are several ways to do so, such as starting
+//! an agent, preloading a library, or downloading the model first. The result of one way tells `run` whether to try
+//! another way.
 
 use crate::agent::Outcome;
 use crate::error::Error;

@@ -1,7 +1,7 @@
 //! Starts the program at once, and lets huggingface_hub wait at its own lock files.
 //!
-//! An inference engine downloads its model through huggingface_hub, the *client* of the Hugging Face Hub. The client
-//! takes a lock file in its cache before it downloads a file, and waits if another process holds that lock.
+//! The hub's client huggingface_hub takes a lock file in its cache before it downloads a file, and waits if another
+//! process holds that lock.
 //!
 //! `ossc-agent run` makes use of this. Its loader takes the lock of each missing file and downloads the file. It releases
 //! the lock when the file is complete, and the client then finds the file in the cache. If the loader fails or is

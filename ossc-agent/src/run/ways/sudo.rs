@@ -1,8 +1,7 @@
 //! Implements `run --sudo`, which starts the agent as root and the user's program without privileges.
 //!
-//! The *agent* downloads the model, and makes the program's reads wait in the kernel until the bytes have arrived. It
-//! needs privileges for that. This process, the *launcher*, starts `ossc-agent` through sudo ([`crate::sudo`]), and
-//! sends it the settings (module `request`).
+//! The agent needs privileges to hold the program's reads in the kernel. So the launcher starts `ossc-agent` through
+//! sudo ([`crate::sudo`]), and sends it the settings (module `request`).
 //!
 //! The agent prints a line when the model's files are visible, and the launcher then starts the program. The agent
 //! exits when its standard input closes, so it does not outlive a launcher that is killed.

@@ -1,11 +1,11 @@
 //! Runs `ossc-agent run` for the coordinator, and stops the processes that it leaves.
 //!
-//! A program that is configured for the OSS Connector (another model loader) starts without `ossc-agent run`. It asks a
-//! helper process, the *coordinator*, for its model and waits. The coordinator then executes `run` on the program's
-//! behalf.
+//! A program that is configured for the OSS Connector starts without `ossc-agent run`. It asks its
+//! [coordinator](crate::run::preload::coordinator) for its model and waits. The coordinator then executes `run` on the
+//! program's behalf.
 //!
-//! That `run` process is called the *launcher*. It starts a downloader in the background, reports through its standard
-//! output that the model can be used, and exits.
+//! That launcher starts a downloader in the background, reports through its standard output that the model can be used,
+//! and exits.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -22,8 +22,7 @@ use ossc_sys::{procfs, unix_socket};
 
 /// How a launcher has exited.
 pub(super) enum Launched {
-    /// Each file of the model exists, at least as a placeholder (a link that stands in for an incomplete file). The
-    /// downloader runs while this socket is open.
+    /// Each file of the model exists, at least as a placeholder. The downloader runs while this socket is open.
     Ready { downloader: Option<OwnedFd> },
     /// The launcher has failed with this exit status.
     Failed(u8),

@@ -1,11 +1,11 @@
 //! Passes the command line, environment and file list of `run --sudo` through sudo.
 //!
-//! With `ossc-agent run --sudo`, the user's process (the *launcher*) starts `ossc-agent elevate` as root. That elevated
-//! process becomes the *agent*, which downloads the model. It needs the launcher's settings, including secret keys.
-//! sudo would log arguments and filter the environment, so the settings travel through a socket instead.
+//! With `ossc-agent run --sudo`, the launcher starts `ossc-agent elevate` as root. That elevated process becomes the
+//! agent. It needs the launcher's settings, including secret keys. sudo would log arguments and filter the environment,
+//! so the settings travel through a socket instead.
 //!
-//! The elevated process then executes the launcher's command line. The request also carries the *listing*, the list of
-//! the model's files, so that the agent need not ask the source again.
+//! The elevated process then executes the launcher's command line. The request also carries the listing, so that the
+//! agent need not ask the source again.
 
 use std::convert::Infallible;
 use std::env;

@@ -1,11 +1,10 @@
 //! Runs the user's program for `ossc-agent run --sudo`, beside an agent that runs as root.
 //!
-//! The *agent* downloads the model. It needs root to block the program's reads until their bytes have arrived. The
-//! program must not run as root, so the user's own `run` process, the *launcher*, starts it. This module is the
-//! launcher's code that waits for both processes.
+//! The agent needs root to block the program's reads until their bytes have arrived. The program must not run as root,
+//! so the launcher starts it. This module is the launcher's code that waits for both processes.
 //!
-//! If the agent is killed, the incomplete files may disappear, or their missing bytes (*holes*) may read as zeros. The
-//! program has then *lost* its files. The launcher kills it, so that it does not continue with a wrong model.
+//! If the agent is killed, the incomplete files may disappear, or their missing bytes may read as zeros. The program
+//! has then *lost* its files. The launcher kills it, so that it does not continue with a wrong model.
 
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt;
@@ -99,7 +98,7 @@ impl Supervisor<'_> {
             input.write_all(&[shell_status(status)]).ok();
         }
 
-        // Decide whether to let the agent finish or to stop it. The program of another `run` may have *joined* this
+        // Decide whether to let the agent finish or to stop it. The program of another `run` may have joined this
         // download, and then still needs it. Only the agent knows whether any other processes read the model, so
         // `has_programs` assumes that some do.
         let has_joined_program = has_joined_program(&self.config.files.model_dir);
