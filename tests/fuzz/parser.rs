@@ -11,6 +11,7 @@ static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
         ossc_bpf::fuzzing::TARGETS,
         ossc_config::fuzzing::TARGETS,
         ossc_csi::fuzzing::TARGETS,
+        ossc_formats::fuzzing::TARGETS,
         ossc_keeper::fuzzing::TARGETS,
         ossc_order::fuzzing::TARGETS,
         ossc_origin::fuzzing::TARGETS,

@@ -1,10 +1,8 @@
-//! Fuzz targets for plan files and model headers. A panic means that a plan has ranges outside of its files, or that the
-//! length of a header does not follow from its bytes.
+//! Fuzz target for plan files. A panic means that a plan has ranges outside of its files.
 
 use std::collections::HashSet;
 
 use super::model::{Model, ModelId};
-use super::model_header::{HeaderError, header_len, min_file_len};
 use super::plan_file::RecordedRuns;
 use super::{default_plan, initial_plan, merge};
 use ossc_base::{BlockSize, FileId, Layout};
@@ -12,10 +10,8 @@ use ossc_base::{BlockSize, FileId, Layout};
 type Target = fn(&[u8]);
 
 /// The targets of this crate.
-pub const TARGETS: &[(&str, Target)] = &[("head", model_header), ("orders", plan_file)];
+pub const TARGETS: &[(&str, Target)] = &[("orders", plan_file)];
 
-/// Longest header that `header_len` may return.
-const MAX_HEADER: u64 = 256 << 20;
 /// Larger models are not merged, to keep each run short.
 const MAX_BLOCKS: u32 = 1 << 12;
 
@@ -61,28 +57,6 @@ fn add_shared(bytes: &[u8], shared: &RecordedRuns) {
     assert!(recorded.add_shared(bytes, &model, 0).is_ok(), "the same bytes were parsed before");
     for run in recorded.commands.values().flatten() {
         assert!(run.bytes() <= recorded.size(), "a shared run is larger than the model");
-    }
-}
-
-/// Parses the first bytes of a model file.
-fn model_header(bytes: &[u8]) {
-    for name in ["m.gguf", "m.safetensors", "m.bin"] {
-        if let Err(HeaderError::NeedMore(more)) = min_file_len(name, bytes) {
-            assert!(more > bytes.len() as u64 && more <= MAX_HEADER, "{name}: {more}");
-        }
-        match header_len(name, bytes) {
-            Ok(len) => {
-                assert!(len <= MAX_HEADER);
-                // The bytes behind the header must not matter.
-                let end = bytes.len().min(usize::try_from(len).unwrap_or(usize::MAX));
-                let truncated = header_len(name, &bytes[..end]);
-                assert!(truncated == Ok(len) || (end as u64) < 9, "{name}: {len}, {truncated:?}");
-            }
-            Err(HeaderError::NeedMore(more)) => {
-                assert!(more > bytes.len() as u64 && more <= MAX_HEADER, "{name}: {more}")
-            }
-            Err(HeaderError::Unknown) => {}
-        }
     }
 }
 

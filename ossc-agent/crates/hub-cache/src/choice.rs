@@ -1,7 +1,7 @@
 //! Excludes from a download the files that the inference engine will not read.
 //!
 //! A repository on a model hub often holds the same weights in several formats, of which an engine reads one. The crate
-//! `config` recognizes the engine in the user's command, such as `vllm serve`, and states the engine's rule as a value
+//! `engines` recognizes the engine in the user's command, such as `vllm serve`, and states the engine's rule as a value
 //! of [`Weights`]. This module applies that rule to the list of the source's files. There are three cases:
 //!
 //! - The engine reads the hub's cache. ossc downloads only the files that the engine is certain to read, because the
@@ -12,17 +12,16 @@
 //!   format of llama.cpp.
 
 mod bucket;
-mod gguf;
 mod repository;
 #[cfg(test)]
 mod tests;
 
 use std::path::PathBuf;
 
-pub(super) use self::repository::is_setting;
-use self::repository::{CONSOLIDATED_INDEX, Repository, is_consolidated};
+use self::repository::Repository;
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, SourceId};
+use ossc_formats::{CONSOLIDATED_INDEX, gguf, is_consolidated};
 use ossc_origin::{Client, Listing};
 use ossc_spec::{LoadSpec, Weights};
 
@@ -94,7 +93,7 @@ fn keep_one_quantization(listing: &mut Listing, source: SourceId) {
     {
         tracing::info!(
             event = "quantizations_skipped",
-            chosen = gguf::without_part(&chosen),
+            chosen = gguf::stem_of(&chosen),
             files,
             %bytes,
             "skipped other quantizations; hint: to load one of them, name it with --include"

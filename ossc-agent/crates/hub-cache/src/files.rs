@@ -31,7 +31,8 @@ use super::tree::{self, Tree};
 use super::{leftovers, links, model_dir, partial_files, paths, placement};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object, error_chain};
-use ossc_modeldir::{Condition, File, FileRole, ModelFiles, series_of};
+use ossc_formats::{FileRole, is_setting, series_of};
+use ossc_modeldir::{Condition, File, ModelFiles};
 use ossc_spec::{Hub, HubCache, HubClient, LoadSpec};
 
 /// The files of one load, and their state in the cache of a hub's clients.
@@ -111,7 +112,7 @@ impl HubFiles {
         // `spec.weights` is the rule by which the program chooses weight files. It is `None` if the choice of files
         // does not depend on a program.
         let lacks_weights =
-            spec.weights.is_some() && listing.objects.iter().all(|object| choice::is_setting(&object.name));
+            spec.weights.is_some() && listing.objects.iter().all(|object| is_setting(&object.name));
         let listed = listing.objects.iter().chain(&listing.excluded);
         let tree = (cache.hub == Hub::HuggingFace).then(|| Tree::new(&commit, listed));
         let mut hub =
@@ -395,7 +396,7 @@ impl HubFiles {
             *shards_found.entry(series).or_default() += 1;
         }
 
-        let has_all_shards = shards_found.iter().all(|((_, expected), found)| found >= expected);
+        let has_all_shards = shards_found.iter().all(|(series, found)| *found >= series.count);
         !names.is_empty() && has_all_shards
     }
 

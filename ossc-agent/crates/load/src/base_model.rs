@@ -12,7 +12,8 @@ use std::path::Path;
 
 use crate::error::Result;
 use crate::listing::{self, Listing};
-use ossc_modeldir::{all_files, is_weights, loaded_files};
+use ossc_formats::is_weights;
+use ossc_modeldir::{all_files, loaded_files};
 use ossc_origin::Client;
 use ossc_spec::LoadSpec;
 

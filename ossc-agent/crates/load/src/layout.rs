@@ -472,7 +472,7 @@ fn log_other_models(files: &[OtherFile]) {
     for files_of_url in files.chunk_by(|a, b| a.url == b.url) {
         let names = files_of_url.iter().map(|file| file.name.clone());
         // The sizes are unknown here. With a size of 0, only the name decides whether a file counts as weights.
-        let weights: Vec<_> = names.filter(|name| ossc_modeldir::is_weights(name, 0)).collect();
+        let weights: Vec<_> = names.filter(|name| ossc_formats::is_named_like_weights(name)).collect();
         if weights.is_empty() {
             continue;
         }

@@ -9,7 +9,8 @@ use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::other_users::is_unfinished;
 use crate::plan::Plan;
-use ossc_modeldir::{NewFiles, roll_back_update, series_of};
+use ossc_formats::series_of;
+use ossc_modeldir::{NewFiles, roll_back_update};
 
 impl Plan<'_> {
     /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles) by checking that the files exist.

@@ -26,8 +26,9 @@ use crate::setback::Setback;
 use crate::update::{self, Comparison, Loader};
 use crate::{disk_copy, recorded};
 use ossc_base::{ByteRange, Object};
+use ossc_formats::is_named_like_weights;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders, is_weights};
+use ossc_modeldir::{MIN_ANONYMOUS_BYTES, all_files, has_placeholders};
 use ossc_spec::{Hub, LoadSpec, WaitMode};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::page_cache::cached_bytes;
@@ -218,7 +219,7 @@ pub fn may_need_library(spec: &LoadSpec) -> bool {
         let commit = ossc_hub_cache::cached_commit(cache)?;
         let snapshot = ossc_hub_cache::snapshot_dir(cache, &commit);
         // The sizes are not known yet. With a size of 0, `is_weights` judges by the name alone.
-        let weights = all_files(&snapshot).filter(|name| is_weights(name, 0));
+        let weights = all_files(&snapshot).filter(|name| is_named_like_weights(name));
         let metadata = weights.filter_map(|name| snapshot.join(name).metadata().ok());
         let bytes: u64 = metadata.map(|metadata| metadata.len()).sum();
         (bytes > 0 && HubFiles::new(cache, commit).has_whole_version()).then_some(bytes)

@@ -31,7 +31,7 @@ pub fn is_unfinished(model_dir: &Path) -> bool {
 pub fn has_earlier_weights(model_dir: &Path) -> bool {
     !is_unfinished(model_dir)
         // The size 0 makes `is_weights` judge by the name alone.
-        && ossc_modeldir::all_files(model_dir).any(|name| ossc_modeldir::is_weights(&name, 0))
+        && ossc_modeldir::all_files(model_dir).any(|name| ossc_formats::is_named_like_weights(&name))
 }
 
 fn owner_of(path: &Path) -> Option<Uid> {

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use crate::error::{Error, Result};
 use ossc_base::{ByteSize, FileId};
 use ossc_fetch::{Event, Fetcher, Progress};
-use ossc_modeldir::{File, ModelFiles, is_essential};
+use ossc_formats::is_essential;
+use ossc_modeldir::{File, ModelFiles};
 use ossc_spec::LoadSpec;
 
 /// How long a load waits while no byte arrives.

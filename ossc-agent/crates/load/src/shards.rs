@@ -1,33 +1,22 @@
 //! Detects that the source of a model lacks some of the model's weight files.
 //!
-//! Large weights are split into *shards*, such as `model-00001-of-00003.safetensors`. An *index*, such as
-//! `model.safetensors.index.json`, lists the shards. Shards can be missing from the source, for example while an upload
-//! to a bucket is still running. Both the index and the numbers in the file names reveal such a *gap*.
+//! Shards can be missing from the source, for example while an upload to a bucket is still running. Both the index and
+//! the numbers in the file names reveal such a *gap*.
 //!
 //! The module `update` looks for gaps before every load.
 
 use std::collections::{BTreeSet, HashMap};
 
-use serde::Deserialize;
-
 use crate::listing::Listing;
 use ossc_base::Object;
 use ossc_base::text::escape_control;
-use ossc_modeldir::{is_weights, series_of, split_folder};
+use ossc_formats::index::shards_of;
+use ossc_formats::{is_named_like_weights, series_of, split_folder};
 use ossc_origin::summarize_names;
 use ossc_spec::LoadSpec;
 
-/// Size limit for an index. DeepSeek-V3's is 9 MB.
-pub(super) const MAX_INDEX_BYTES: u64 = 40 << 20;
-
 /// Paths of files.
 pub(super) type Names = BTreeSet<String>;
-
-#[derive(Deserialize)]
-struct Index {
-    /// Maps the name of each tensor to the shard that contains it.
-    weight_map: HashMap<String, String>,
-}
 
 /// The shards that an index names, but that do not exist.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,24 +42,6 @@ pub(super) fn is_uploaded(object: &&Object) -> bool {
     object.size > 0 || !is_named_like_weights(&object.name)
 }
 
-/// Whether a file contains weights, judging by its name alone.
-fn is_named_like_weights(name: &str) -> bool {
-    // With its real size, any large file would count as weights.
-    let size = 0;
-    is_weights(name, size)
-}
-
-/// Returns the paths of the shards that an index names. `index` is the path of the index, and `bytes` are its contents.
-///
-/// Names that lead out of the index's folder are skipped. The result is empty for a JSON file that is not an index.
-pub(super) fn shards_of(index: &str, bytes: &[u8]) -> Names {
-    let Ok(Index { weight_map }) = serde_json::from_slice(bytes) else { return Names::new() };
-    let leaves: BTreeSet<&str> = weight_map.values().map(|name| name.trim_start_matches("./")).collect();
-    let valid = leaves.into_iter().filter(|leaf| ossc_base::validate_object_name(leaf).is_ok());
-    let (folder, _) = split_folder(index);
-    valid.map(|leaf| format!("{folder}{leaf}")).collect()
-}
-
 /// Whether the folder contains the model as one unsplit file, such as `model.safetensors`. Engines prefer that file to
 /// the index.
 pub(super) fn has_unsplit_file(index: &str, names: &Names) -> bool {
@@ -81,7 +52,7 @@ pub(super) fn has_unsplit_file(index: &str, names: &Names) -> bool {
 ///
 /// Returns `None` if no shard is missing, or if the folder also has the model as one unsplit file.
 pub(super) fn find_gap(index: &str, bytes: &[u8], names: &Names) -> Option<Gap> {
-    let shards = shards_of(index, bytes);
+    let shards = shards_of(index, bytes)?;
     let missing: Vec<_> = shards.difference(names).cloned().collect();
     if missing.is_empty() || has_unsplit_file(index, names) {
         return None;
@@ -113,7 +84,7 @@ pub(super) fn find_numbering_gap<'a>(
 
     listed.filter(|name| is_named_like_weights(name) && !indexed.contains(*name)).find_map(|name| {
         let series = series_of(name)?;
-        let (_, count) = series;
+        let count = series.count;
         let found = *shards_per_series.get(&series)?;
         if found >= count {
             return None;

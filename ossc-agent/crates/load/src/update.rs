@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use self::rules::{ModelDepth, Update, is_any_index, is_readable_index};
+use self::rules::{ModelDepth, Update};
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::{self, Listing, MAX_PARALLEL_REQUESTS};
@@ -23,8 +23,10 @@ use crate::other_users::has_earlier_weights;
 use crate::{recorded, shards};
 use ossc_base::Object;
 use ossc_base::text::escape_control;
+use ossc_formats::index::{MAX_INDEX_BYTES, is_any_index, is_readable_index};
+use ossc_formats::{is_essential, is_named_like_weights, is_weights, series_of, unsharded_name};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{LoadedFile, ModelFiles, is_essential, is_weights, series_of, unsharded_name};
+use ossc_modeldir::{LoadedFile, ModelFiles};
 use ossc_origin::Client;
 use ossc_spec::{Hub, LoadSpec};
 use ossc_sys::file::FreeSpace;
@@ -127,10 +129,10 @@ impl Comparison {
         let is_needed = |object: &&Object| {
             if is_any_index(&object.name) {
                 // If the URLs name single objects, the listing is not expected to contain the index's shards.
-                return !self.update.names_objects && object.size <= shards::MAX_INDEX_BYTES;
+                return !self.update.names_objects && object.size <= MAX_INDEX_BYTES;
             }
             // With a size of 0, `is_weights` judges by the name alone.
-            POINTER_BYTES.contains(&object.size) && is_weights(&object.name, 0)
+            POINTER_BYTES.contains(&object.size) && is_named_like_weights(&object.name)
         };
 
         let reads: Vec<_> = listing
@@ -183,7 +185,7 @@ impl Comparison {
             Some(snapshot) => fs::File::open(snapshot.join(name)).ok()?,
             None => ossc_modeldir::open_loaded(&self.directory, name)?,
         };
-        let bytes = small_file::read_open(&file, shards::MAX_INDEX_BYTES).ok()?;
+        let bytes = small_file::read_open(&file, MAX_INDEX_BYTES).ok()?;
         Some(bytes.to_vec())
     }
 }

@@ -35,7 +35,6 @@ mod control_socket;
 mod data_file;
 mod dir;
 mod error;
-mod file_role;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/store.rs"]
 pub mod fuzzing;
@@ -85,10 +84,6 @@ pub use data_file::{
 };
 pub use dir::{all_files, state_dir};
 pub use error::Error;
-pub use file_role::{
-    FileRole, extension_of, is_essential, is_training_state, is_weights, rival_names, series_of,
-    split_folder, unsharded_name,
-};
 pub use hard_links::{copy_equal_files, link_equal_files};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{Location, compare_read_only, complete_etags, objects_loaded_from, recorded_objects};
@@ -107,7 +102,6 @@ pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
 pub use remove::{has_user_files, remove_loaded};
 pub use rename::edited_name;
-pub use scope::is_documentation;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};
 pub use state_dir::{FINISHED_BITS, INCOMING_DIR, LOCK_TIMEOUT, Owner, UsageLock, is_locked};

@@ -26,7 +26,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use super::data_file::File;
 use super::dir::{find_foreign, open_path};
 use super::error::{Context, Result};
-use super::file_role::FileRole;
 use super::hard_links::count_names;
 use super::object_path::{ObjectPath, STATE_DIR};
 use super::placeholder::PlaceholderKind;
@@ -36,6 +35,7 @@ use super::rollback::{Rollback, UndoStep};
 use super::state_dir::Owner;
 use super::{model_link, parallel, placeholder};
 use ossc_base::{FileId, lock, natural_order};
+use ossc_formats::FileRole;
 use ossc_sys::file::{AlignedBuffer, modes};
 
 /// Maximum number of complete files that are synced one by one. With more files, the whole file system is synced.

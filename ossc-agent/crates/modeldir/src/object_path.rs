@@ -15,7 +15,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 
 use super::error::{Error, Result};
-use super::file_role::FileRole;
+use ossc_formats::FileRole;
 
 use ossc_base::{InvalidObjectName, Object, natural_order, validate_object_name};
 

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 use super::control_socket::{ConnectOutcome, ControlSocket};
 use super::error::Result;
-use super::file_role::FileRole;
 use super::model_dir::ModelDir;
 use super::model_files::ModelFiles;
 use super::object_path::ObjectPath;
@@ -31,6 +30,7 @@ use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
 use super::state_dir::{self, Records};
+use ossc_formats::FileRole;
 use ossc_sys::{file, procfs};
 
 /// The name of the file that lists the previous version during an update.

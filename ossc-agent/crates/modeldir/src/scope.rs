@@ -18,20 +18,16 @@
 
 use std::collections::{HashMap, HashSet};
 
-use super::file_role::{FileRole, extension_of, is_weights, split_folder, unsharded_name};
 use super::loaded::Location;
 use super::object_path::ObjectPath;
 use super::ready_file::ReadyRecord;
 use super::state_dir::Records;
 use ossc_base::Object;
+use ossc_formats::{FileRole, is_documentation, is_weights, may_be_weights, unsharded_name};
 
 /// The suffix that is appended to a model's recorded URL once another model has overwritten one of its files. No real
 /// URL can end this way, because no URL contains a space.
 const INCOMPLETE: &str = " (incomplete)";
-/// Extensions of the files that accompany a model's weights. A file with any other extension may be a model in a
-/// format that ossc does not know.
-const COMPANION_TYPES: [&str; 11] =
-    ["json", "jinja", "txt", "md", "yaml", "yml", "py", "model", "tiktoken", "pbtxt", "gitattributes"];
 
 /// The files of earlier loads that a start may remove. It removes them unless its listing contains them.
 #[derive(Debug, PartialEq, Eq)]
@@ -140,16 +136,7 @@ fn is_other_url(record: &ReadyRecord, location: &Location) -> bool {
 
 /// Whether a file has weights, or may be a model in an unknown format.
 fn may_be_model(object: &Object) -> bool {
-    let has_extension = split_folder(&object.name).1.contains('.');
-    let has_unknown_type = has_extension && !COMPANION_TYPES.contains(&extension_of(&object.name));
-    is_weights(&object.name, object.size) || has_unknown_type
-}
-
-/// Whether a file is only for people, such as `README.md` or `LICENSE`, so that no engine reads it.
-#[must_use]
-pub fn is_documentation(name: &str) -> bool {
-    let (_, file_name) = split_folder(name);
-    matches!(extension_of(name), "md" | "gitattributes") || file_name.starts_with("LICENSE")
+    may_be_weights(&object.name, object.size)
 }
 
 /// The place from which a set of files was loaded.

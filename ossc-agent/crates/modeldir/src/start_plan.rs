@@ -19,7 +19,6 @@ mod tests;
 use std::collections::HashSet;
 
 use super::compare::{CompareOutcome, UnidentifiedFile};
-use super::file_role::unsharded_name;
 use super::model_dir::Entry;
 use super::model_files::{OtherFile, UnlistedFile};
 use super::object_path::ObjectPath;
@@ -30,6 +29,7 @@ use super::scope::Scope;
 use super::start_options::Gating;
 use super::state_dir::hash_of;
 use ossc_base::{BlockSize, Object, natural_order};
+use ossc_formats::unsharded_name;
 
 /// What was found under the name of a listed object.
 #[derive(Debug)]

@@ -17,8 +17,8 @@
 use std::collections::BTreeSet;
 
 use super::Plan;
-use super::model_header::{HeaderError, header_len, is_model_file};
 use ossc_base::{ByteRange, FileId};
+use ossc_formats::header::{HeaderError, has_known_header, header_len};
 
 /// Bytes to fetch from the start of every file. Most headers are smaller. For example, a GGUF header with a vocabulary
 /// of 49,000 tokens takes 1.8 MB, and a safetensors header takes tens of KB.
@@ -62,7 +62,7 @@ pub fn default_plan(files: impl IntoIterator<Item = (FileId, u64)>) -> Plan {
 /// folder, so those files should arrive first. Each item of `files` is a file's id, name and size, in download order.
 #[must_use]
 pub fn weights_before_copies<'a>(files: impl IntoIterator<Item = (FileId, &'a str, u64)>) -> Plan {
-    let is_weight = |name: &str| is_model_file(name) && !name.contains('/');
+    let is_weight = |name: &str| has_known_header(name) && !name.contains('/');
 
     let large = files.into_iter().filter(|(_, _, size)| *size > MAX_SMALL_FILE);
     // Any large file other than a weight file of the top folder counts as a copy. The weight files before the first

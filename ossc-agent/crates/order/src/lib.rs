@@ -19,7 +19,6 @@ mod default_plan;
 pub mod fuzzing;
 mod merge;
 mod model;
-pub mod model_header;
 mod plan_file;
 mod plan_store;
 mod readahead;

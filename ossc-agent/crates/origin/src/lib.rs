@@ -68,7 +68,6 @@ pub use self::location::Location;
 pub use self::saved::SavedClient;
 pub use self::series::Series;
 pub use self::settings::{SettingError, Settings, Variables};
-pub use self::sources::oci::manifest::may_be_weights;
 pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use self::sparse::SparseFile;
 pub use self::xet::Xet;

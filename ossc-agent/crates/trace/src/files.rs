@@ -111,17 +111,6 @@ pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
     path.ancestors().any(|ancestor| roots.contains(&resolve(ancestor)))
 }
 
-/// Recognizes a format of weights by a file's first bytes, and returns the usual extension of that format.
-pub(super) fn suffix_of_format(first_bytes: &[u8]) -> Option<&'static str> {
-    match first_bytes {
-        [b'G', b'G', b'U', b'F', ..] => Some(".gguf"),
-        // The file begins with the length of its header, as a little-endian 64-bit number whose upper half is zero. The
-        // header's JSON follows.
-        [_, _, _, _, 0, 0, 0, 0, b'{', b'"', ..] => Some(".safetensors"),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;

@@ -17,7 +17,7 @@ use super::summary::Summary;
 use super::threads::{Thread, Threads};
 use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, FileId};
-use ossc_order::model_header::Tensor;
+use ossc_formats::header::Tensor;
 
 /// Files and threads that the lines refer to.
 #[derive(Debug, Default)]

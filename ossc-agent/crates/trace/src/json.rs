@@ -18,7 +18,7 @@ use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::start::Start;
 use super::summary::{FileSummary, Summary};
 use super::threads::Thread;
-use ossc_order::model_header::Tensor;
+use ossc_formats::header::Tensor;
 
 /// Version of the format.
 const VERSION: u32 = 1;

@@ -8,12 +8,12 @@ use std::io::Read as _;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use super::files::{self, TracedFile};
+use super::files::TracedFile;
 use super::format_writer::TraceInfo;
 use super::summary::FileSummary;
 use ossc_base::FileId;
 use ossc_base::text::escape_control;
-use ossc_order::model_header::{HeaderError, Tensor, header_and_tensors};
+use ossc_formats::header::{HeaderError, Tensor, header_and_tensors, suffix_of_format};
 
 /// The timeout for reading the headers of all files together.
 ///
@@ -76,7 +76,7 @@ fn read_header(file: &TracedFile) -> Option<Vec<Tensor>> {
         let name = file.path.to_string_lossy();
         // The parser chooses the format by the file's extension, which a file in a cache may lack. So prefer the
         // extension that the first bytes suggest.
-        match header_and_tensors(files::suffix_of_format(&prefix).unwrap_or(&name), &prefix) {
+        match header_and_tensors(suffix_of_format(&prefix).unwrap_or(&name), &prefix) {
             Err(HeaderError::NeedMore(length)) => wanted_bytes = length,
             Err(_) => return None,
             Ok((_, tensors)) => return Some(tensors),

@@ -17,11 +17,12 @@ use std::time::Duration;
 use nix::libc::{O_PATH, S_IWUSR};
 use tokio::task::spawn_blocking;
 
-use super::files::{self, TracedFile};
+use super::files::TracedFile;
 use super::pace::Pace;
 use super::recorder::Recorder;
 use ossc_base::lock;
 use ossc_bpf::Probes;
+use ossc_formats::header::suffix_of_format;
 use ossc_sys::procfs;
 
 /// The smallest size of a file that is checked for weights.
@@ -140,5 +141,5 @@ fn is_open_for_writing(link: &Path) -> bool {
 fn starts_like_weights(path: &Path) -> bool {
     let mut first_bytes = [0; 16];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut first_bytes));
-    read.is_ok() && files::suffix_of_format(&first_bytes).is_some()
+    read.is_ok() && suffix_of_format(&first_bytes).is_some()
 }

@@ -183,7 +183,9 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     }
 
     let has_safetensors = |prefix| {
-        objects.iter().any(|object| object.name.starts_with(prefix) && object.name.ends_with(".safetensors"))
+        objects
+            .iter()
+            .any(|object| object.name.starts_with(prefix) && ossc_formats::is_safetensors(&object.name))
     };
 
     // Infer the rule that chose the weights. The directory's name shows whether all files were wanted. Otherwise the

@@ -5,11 +5,8 @@
 //! (`llama_split_path` in its `src/llama.cpp`). So ossc must download the whole series.
 
 use crate::source_url;
+use ossc_formats::gguf::{EXTENSION, PartNames};
 use ossc_origin::Series;
-
-const EXTENSION: &str = ".gguf";
-/// The number of digits of each of the two numbers in `NAME-00001-of-00015.gguf`.
-const DIGITS: usize = 5;
 
 /// The URL of a GGUF file.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
@@ -47,16 +44,9 @@ struct SeriesNames {
 impl SeriesNames {
     /// Derives the names from the name of one file. Returns `None` if that file is not part of a series.
     fn of(file_name: &str) -> Option<Self> {
-        let is_number = |text: &str| text.len() == DIGITS && text.bytes().all(|byte| byte.is_ascii_digit());
-
-        let (rest, count) = file_name.strip_suffix(EXTENSION)?.rsplit_once("-of-")?;
-        let (model, part) = rest.rsplit_once('-')?;
-        if !is_number(part) || !is_number(count) {
-            return None;
-        }
-
-        let pattern = format!("{}-{}-of-{count}{EXTENSION}", escape_pattern(model), "?".repeat(DIGITS));
-        let series = Series { named_file: file_name.to_owned(), name_start: format!("{model}-") };
+        let PartNames { start, rest_pattern } = PartNames::of(file_name)?;
+        let pattern = format!("{}{rest_pattern}", escape_pattern(start));
+        let series = Series { named_file: file_name.to_owned(), name_start: start.to_owned() };
         Some(Self { series, pattern })
     }
 }

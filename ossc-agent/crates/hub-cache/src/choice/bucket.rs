@@ -5,25 +5,12 @@
 //! `sparse_linear.pt` and `2_Dense/model.safetensors`. So the copy cannot be limited to known files. It leaves out
 //! only training files, and the other formats of the same weights. This module does no I/O.
 
-use super::repository::{Names, is_training_file};
+use super::repository::Names;
 use ossc_base::Object;
-use ossc_modeldir::{FileRole, is_weights, unsharded_name};
-
-/// Path prefixes of the folders that an engine does not read. These folders hold weights for other programs, or the
-/// training checkpoints of transformers and DeepSpeed.
-const UNREAD_FOLDERS: [&str; 7] =
-    ["original/", "onnx/", "openvino/", "coreml/", "metal/", "checkpoint-", "global_step"];
-/// The file name of the main weights in each format. Each name also stands for the shards and the index of these
-/// weights.
-const MAIN_WEIGHTS: [&str; 7] = [
-    "model.safetensors",
-    "consolidated.safetensors",
-    "pytorch_model.bin",
-    "tf_model.h5",
-    "flax_model.msgpack",
-    "rust_model.ot",
-    "model.onnx",
-];
+use ossc_formats::{
+    FileRole, is_checkpoint_folder, is_copy_folder, is_main_weights, is_named_like_weights, is_safetensors,
+    is_training_file, is_weights,
+};
 
 /// Returns the names of the files to copy from a bucket.
 ///
@@ -31,16 +18,12 @@ const MAIN_WEIGHTS: [&str; 7] = [
 /// an index lists but the bucket lacks.
 pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     let all_names: Names = objects.iter().map(|object| object.name.clone()).collect();
-    let root_safetensors: Names = all_names
-        .iter()
-        .filter(|name| name.ends_with(".safetensors") && !name.contains('/'))
-        .cloned()
-        .collect();
+    let root_safetensors: Names =
+        all_names.iter().filter(|name| is_safetensors(name) && !name.contains('/')).cloned().collect();
 
-    // An index is a JSON file that lists the files of the weights. An earlier upload may have left an index that names
-    // missing files. An engine that streams the model from the bucket ignores such an index, but an engine that loads a
-    // local folder fails on it. So if there are other weights, drop the index and use the safetensors files at the top
-    // level instead.
+    // An earlier upload may have left an index that names missing files. An engine that streams the model from the
+    // bucket ignores such an index, but an engine that loads a local folder fails on it. So if there are other weights,
+    // drop the index and use the safetensors files at the top level instead.
     let has_other_weights = all_names.contains("model.safetensors")
         || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
     let reads_missing_files = !read.is_subset(&all_names);
@@ -49,14 +32,10 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
         read.extend(root_safetensors);
     }
 
-    // The size 0 makes `is_weights` judge by the name alone.
-    let has_known_weights = read.iter().any(|name| is_weights(name, 0));
-    let is_unneeded = |name: &str| {
-        if name.contains('/') {
-            UNREAD_FOLDERS.iter().any(|folder| name.starts_with(folder))
-        } else {
-            has_known_weights && is_training_file_or_main_weights(name)
-        }
+    let has_known_weights = read.iter().any(|name| is_named_like_weights(name));
+    let is_unneeded = |name: &str| match name.split_once('/') {
+        Some((top_folder, _)) => is_copy_folder(top_folder) || is_checkpoint_folder(top_folder),
+        None => has_known_weights && (is_training_file(name) || is_main_weights(name)),
     };
     let (needed, unneeded): (Vec<_>, Vec<_>) =
         objects.iter().partition(|object| read.contains(&object.name) || !is_unneeded(&object.name));
@@ -68,15 +47,4 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
         return all_names;
     }
     needed.into_iter().map(|object| object.name.clone()).collect()
-}
-
-/// Whether a file is a training file, or holds the main weights in one of the known formats.
-///
-/// Such a file is not needed if the engine reads other weights.
-fn is_training_file_or_main_weights(name: &str) -> bool {
-    let is_mistral_checkpoint = name.starts_with("consolidated.") && name.ends_with(".pth");
-    is_mistral_checkpoint
-        || name.ends_with(".gguf")
-        || is_training_file(name)
-        || MAIN_WEIGHTS.contains(&&*unsharded_name(name))
 }

@@ -3,55 +3,34 @@
 //! A repository on a model hub such as Hugging Face often contains the same weights in several formats. ossc downloads
 //! only the files that the engine is sure to need. If the prediction omits a file, the engine downloads it itself.
 //!
-//! Large weights are split into *shards*, such as `model-00001-of-00004.safetensors`. An *index*, such as
-//! `model.safetensors.index.json`, lists the shards. A *snapshot* is the local directory in which the engine looks for
-//! a repository's files before it downloads them.
+//! A *snapshot* is the local directory in which the engine looks for a repository's files before it downloads them.
 //!
 //! The rules are those of vLLM's `model_loader/default_loader.py`, transformers' `modeling_utils.py` and diffusers'
 //! `pipelines/pipeline_loading_utils.py`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::PathBuf;
 
-use serde::Deserialize;
-use serde_json::Value;
-
-use super::gguf::{self, without_part};
 use crate::error::Result;
 use ossc_base::{ByteSize, Object};
-use ossc_modeldir::{extension_of, split_folder};
+use ossc_formats::index::{MAX_INDEX_BYTES, components_of, shards_of};
+use ossc_formats::{
+    CONSOLIDATED_INDEX, FileRole, PICKLE_NAMES, PIPELINE_INDEX, SAFETENSORS_NAMES, extension_of, gguf,
+    index_name, is_consolidated, is_safetensors, is_setting, is_training_file, is_variant, split_folder,
+    unsharded_name,
+};
 use ossc_origin::Client;
 use ossc_spec::Weights;
 
-/// Size limit for auxiliary files, such as indexes and tokenizers. Larger ones are neither parsed nor selected.
+/// Size limit for auxiliary files, such as tokenizers. Larger ones are not selected.
 ///
-/// For comparison, the index of DeepSeek-V3 is 9 MB, and the `tokenizer.json` of Gemma 3 is 33 MB.
-pub(super) const MAX_DOCUMENT_BYTES: u64 = 40 << 20;
-/// Suffixes of the files with settings, vocabularies, templates and code.
-const SETTING_SUFFIXES: [&str; 6] = [".json", ".txt", ".model", ".tiktoken", ".jinja", ".py"];
-/// Prefixes of the files that training leaves beside a model.
-const TRAINING_PREFIXES: [&str; 7] =
-    ["trainer_state", "training_args", "optimizer", "scheduler.", "scaler", "rng_state", "all_results"];
-/// The file names of the weights in the preferred format, for transformers and for diffusers.
-const SAFETENSORS: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
-/// The file names of the weights in PyTorch's own format, for transformers and for diffusers.
-const PICKLES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
-/// Suffix that turns the name of the weights into the name of their index.
-const INDEX: &str = ".index.json";
-/// The index of the weights in Mistral's own format, whose files are named `consolidated*.safetensors`.
-pub(super) const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
+/// For comparison, the `tokenizer.json` of Gemma 3 is 33 MB.
+pub(super) const MAX_DOCUMENT_BYTES: u64 = MAX_INDEX_BYTES;
 /// The maximum number of components that are examined in a pipeline of diffusers.
 ///
-/// A pipeline is a model that consists of several smaller models, usually about ten, each in its own folder. The
-/// limit is needed because each component may cost a request.
+/// A pipeline usually has about ten. The limit is needed because each component may cost a request.
 const MAX_COMPONENTS: usize = 64;
-
-#[derive(Deserialize)]
-struct Index {
-    /// The file of each tensor.
-    weight_map: HashMap<String, String>,
-}
 
 /// Paths in the repository.
 pub(super) type Names = BTreeSet<String>;
@@ -75,31 +54,9 @@ impl Reader for &Client {
     }
 }
 
-pub(crate) fn is_setting(name: &str) -> bool {
-    SETTING_SUFFIXES.iter().any(|end| name.ends_with(end))
-}
-
-pub(super) fn is_training_file(name: &str) -> bool {
-    TRAINING_PREFIXES.iter().any(|start| name.starts_with(start))
-}
-
-pub(super) fn is_consolidated(name: &str) -> bool {
-    name.starts_with("consolidated") && name.ends_with(".safetensors")
-}
-
 /// Whether a file is inside a compressed layer of a container image, and so cannot be fetched on its own.
 fn is_in_compressed_layer(object: &Object) -> bool {
     object.is_unpacked()
-}
-
-/// Whether a file is a variant of the weights, such as `model.fp16.safetensors`.
-fn is_variant(name: &str) -> bool {
-    let stem = name.strip_suffix(".safetensors").or_else(|| name.strip_suffix(".bin"));
-
-    stem.is_some_and(|stem| stem.contains('.'))
-        && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| name.starts_with(start))
-        // Qwen3.5 names its shards `model.safetensors-00001-of-00002.safetensors`. These are not variants.
-        && !name.starts_with("model.safetensors")
 }
 
 impl<'a, R: Reader> Repository<'a, R> {
@@ -113,7 +70,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     /// `selection` is the engine's rule for choosing among the weights.
     pub(super) async fn read_by(&self, selection: &Weights) -> Result<Names> {
         let names: Vec<_> = self.files.keys().copied().collect();
-        let is_pipeline = self.has("model_index.json");
+        let is_pipeline = self.has(PIPELINE_INDEX);
 
         let weight_files = match selection {
             Weights::All | Weights::AllFormats => names.into_iter().map(str::to_owned).collect(),
@@ -172,25 +129,22 @@ impl<'a, R: Reader> Repository<'a, R> {
         names.filter(|(_, name)| !name.contains('/') && !name.starts_with('.'))
     }
 
-    /// Reads a JSON file. Returns `None` if it is missing, too large, not a valid `T`, or inside a compressed layer
-    /// of a container image.
-    async fn read_json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+    /// Reads an index, and passes its path and contents to `parse`. Returns `None` if it is missing, too large, invalid,
+    /// or inside a compressed layer of a container image.
+    async fn read_index<T>(&self, path: &str, parse: fn(&str, &[u8]) -> Option<T>) -> Result<Option<T>> {
         let Some(object) = self.files.get(path) else { return Ok(None) };
         if is_in_compressed_layer(object) {
             return Ok(None);
         }
 
-        let parsed = if object.size <= MAX_DOCUMENT_BYTES {
-            serde_json::from_slice(&self.reader.read(object).await?).ok()
-        } else {
-            None
-        };
+        let parsed =
+            if object.size <= MAX_INDEX_BYTES { parse(path, &self.reader.read(object).await?) } else { None };
         if parsed.is_none() {
             tracing::warn!(
                 event = "index_unusable",
                 file = path,
                 "the index is invalid, or larger than {}; the hub's client will fetch the files listed in the index",
-                ByteSize(MAX_DOCUMENT_BYTES)
+                ByteSize(MAX_INDEX_BYTES)
             );
         }
         Ok(parsed)
@@ -200,7 +154,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     fn settings(&self, folder: &str) -> Names {
         let is_read = |(path, name): &(&str, &str)| {
             is_setting(name)
-                && !name.contains(".index.")
+                && FileRole::of(name) != FileRole::Index
                 && !is_training_file(name)
                 && self.files.get(path).is_some_and(|object| object.size <= MAX_DOCUMENT_BYTES)
         };
@@ -221,7 +175,7 @@ impl<'a, R: Reader> Repository<'a, R> {
     ///
     /// Returns `None` if there is no index, and an empty set if the index cannot be parsed.
     async fn index_and_shards(&self, weights: &str) -> Result<Option<Names>> {
-        let path = format!("{weights}{INDEX}");
+        let path = index_name(weights);
         if !self.has(&path) {
             return Ok(None);
         }
@@ -235,9 +189,9 @@ impl<'a, R: Reader> Repository<'a, R> {
             return Ok(Some(shards.map(|(shard, _)| shard.to_owned()).chain([path]).collect()));
         }
 
-        let Some(Index { weight_map }) = self.read_json(&path).await? else { return Ok(Some(Names::new())) };
-        let shards = weight_map.values().map(|name| format!("{folder}{name}"));
-        Ok(Some(shards.chain([path]).collect()))
+        let Some(mut names) = self.read_index(&path, shards_of).await? else { return Ok(Some(Names::new())) };
+        names.insert(path);
+        Ok(Some(names))
     }
 
     /// Returns the files for [`Weights::Indexed`]: the shards that the index names, or else all files of the best
@@ -262,14 +216,14 @@ impl<'a, R: Reader> Repository<'a, R> {
     async fn all_safetensors(&self) -> Result<Names> {
         let needed = self.indexed().await?;
         let has_all_shards = !needed.is_empty()
-            && needed.iter().all(|name| name.ends_with(INDEX) || self.is_in_snapshot(name));
+            && needed.iter().all(|name| FileRole::of(name) == FileRole::Index || self.is_in_snapshot(name));
 
         let safetensors = if has_all_shards {
             // SGLang skips its download, and reads whichever files are already in the snapshot.
-            self.in_root(|name| name.ends_with(".safetensors") && self.is_in_snapshot(name))
+            self.in_root(|name| is_safetensors(name) && self.is_in_snapshot(name))
         } else {
             // SGLang downloads and reads every safetensors file, even those that the index does not list.
-            self.in_root(|name| name.ends_with(".safetensors"))
+            self.in_root(is_safetensors)
         };
         Ok(needed.union(&safetensors).cloned().collect())
     }
@@ -281,7 +235,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         names
             .iter()
             .map(|name| format!("{folder}{name}"))
-            .find(|path| self.has(path) || self.has(&format!("{path}{INDEX}")))
+            .find(|path| self.has(path) || self.has(&index_name(path)))
     }
 
     /// The weight files that the function `from_pretrained` of transformers or diffusers reads.
@@ -305,11 +259,11 @@ impl<'a, R: Reader> Repository<'a, R> {
     ///
     /// If the weights have no standard name, they are returned only if the repository contains a single model.
     async fn weights_for_any_program(&self) -> Result<Names> {
-        if let Some(weights) = self.find("", &[SAFETENSORS, PICKLES].concat()) {
+        if let Some(weights) = self.find("", &[SAFETENSORS_NAMES, PICKLE_NAMES].concat()) {
             // The engines may disagree if Mistral's format is also present, or if a single file exists beside an
             // index.
             let is_ambiguous =
-                self.has_consolidated() || (self.has(&weights) && self.has(&format!("{weights}{INDEX}")));
+                self.has_consolidated() || (self.has(&weights) && self.has(&index_name(&weights)));
             let chosen = if is_ambiguous { Names::new() } else { self.pretrained_files(&weights).await? };
 
             // The program might start SGLang. If we downloaded only the indexed shards, SGLang would consider the
@@ -318,16 +272,10 @@ impl<'a, R: Reader> Repository<'a, R> {
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
 
-        let candidates = self
-            .in_root(|name| name.ends_with(".safetensors") || name.ends_with(".bin") || gguf::is_model(name));
+        let candidates =
+            self.in_root(|name| is_safetensors(name) || name.ends_with(".bin") || gguf::is_model(name));
 
-        // Shards of the same model have the same name, apart from the shard number.
-        let mut models = BTreeSet::new();
-        for name in &candidates {
-            let stem = without_part(name).to_owned();
-            let extension = name.rsplit('.').next().map(str::to_owned);
-            models.insert((stem, extension));
-        }
+        let models: Names = candidates.iter().map(|name| unsharded_name(name)).collect();
         Ok(if models.len() == 1 { candidates } else { Names::new() })
     }
 
@@ -335,19 +283,13 @@ impl<'a, R: Reader> Repository<'a, R> {
     ///
     /// Diffusers uses safetensors only if every component with weights offers that format.
     async fn pipeline_files(&self) -> Result<Names> {
-        let index: BTreeMap<String, Value> = self.read_json("model_index.json").await?.unwrap_or_default();
-        // A component's entry looks like `"vae": ["diffusers", "AutoencoderKL"]`. For an unused component, the value
-        // is `[null, null]`.
-        let components = index.iter().filter(|(_, entry)| {
-            let class_name = entry.get(1);
-            class_name.is_some_and(Value::is_string)
-        });
-        let folders: Vec<_> = components.take(MAX_COMPONENTS).map(|(name, _)| format!("{name}/")).collect();
+        let mut folders = self.read_index(PIPELINE_INDEX, components_of).await?.unwrap_or_default();
+        folders.truncate(MAX_COMPONENTS);
 
         let lacks_safetensors = |folder: &String| {
-            self.find(folder, &SAFETENSORS).is_none() && self.find(folder, &PICKLES).is_some()
+            self.find(folder, &SAFETENSORS_NAMES).is_none() && self.find(folder, &PICKLE_NAMES).is_some()
         };
-        let format = if folders.iter().any(lacks_safetensors) { PICKLES } else { SAFETENSORS };
+        let format = if folders.iter().any(lacks_safetensors) { PICKLE_NAMES } else { SAFETENSORS_NAMES };
 
         let mut chosen = Names::new();
         for folder in &folders {

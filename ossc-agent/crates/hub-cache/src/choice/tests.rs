@@ -108,6 +108,7 @@ async fn gguf_files_are_those_of_llama_cpp() {
             "x/m-Q8_0-00001-of-00002.gguf x/m-Q8_0-00002-of-00002.gguf x/mmproj-F32.gguf",
             "x/m-Q8_0.gguf x/m-Q8_0-00001-of-00003.gguf mmproj-Q8_0.gguf",
         ),
+        (None, "m-1-of-2.gguf m-2-of-2.gguf", ""),
         (None, "", "preset.ini m.gguf"),
         (Some("q4_0"), "a-Q4_0.gguf", "a-Q4_0_XL.gguf b-Q4_0.gguf a-Q4_K_M.gguf"),
         (Some("b-Q4_0.gguf"), "b-Q4_0.gguf", "a-Q4_0.gguf"),
@@ -136,4 +137,16 @@ fn a_copy_of_a_bucket_has_all_files_if_no_weights_would_be_left() {
     };
     assert_eq!(copy(&["config.json", "onnx/model.onnx"]), ["config.json", "onnx/model.onnx"]);
     assert_eq!(copy(&["config.json", "onnx/model.onnx", "w.safetensors"]), ["config.json", "w.safetensors"]);
+}
+
+#[test]
+fn a_copy_of_a_bucket_leaves_out_only_what_is_surely_unread() {
+    let needed = ["a/onnx/m.onnx", "model.safetensors", "scaler.pkl"];
+    let unread = ["flax/m.msgpack", "checkpoint-5/model.safetensors", "scaler.pt", "tf_model.h5"];
+    let objects: Vec<_> = needed.into_iter().chain(unread).map(object).collect();
+
+    assert_eq!(
+        Vec::from_iter(bucket::files_to_copy(&objects, ["model.safetensors".to_owned()].into())),
+        needed
+    );
 }

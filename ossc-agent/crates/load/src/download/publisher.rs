@@ -23,7 +23,8 @@ use crate::handle::Load;
 use crate::medium::Medium;
 use crate::runtime::TICK;
 use crate::update;
-use ossc_modeldir::{File, FileRole, MIN_ANONYMOUS_BYTES, Syncer, is_weights};
+use ossc_formats::{FileRole, is_weights};
+use ossc_modeldir::{File, MIN_ANONYMOUS_BYTES, Syncer};
 use ossc_spec::LoadSpec;
 
 /// The complete files that are waiting to be published.

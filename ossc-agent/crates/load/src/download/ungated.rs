@@ -25,8 +25,9 @@ use crate::runtime::on_thread;
 use crate::start::Readers;
 use ossc_base::Object;
 use ossc_fetch::{FileCounts, LoadProgress};
+use ossc_formats::rival_names;
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions, UsageLock, rival_names};
+use ossc_modeldir::{Completeness, Condition, LoadedFile, StartOptions, UsageLock};
 use ossc_origin::Client;
 use ossc_spec::{LoadSpec, WaitMode};
 

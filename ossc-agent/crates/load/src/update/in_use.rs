@@ -7,7 +7,8 @@ use std::path::Path;
 
 use super::Comparison;
 use crate::error::{Error, Result};
-use ossc_modeldir::{ModelFiles, UsageLock, VersionLock, is_documentation};
+use ossc_formats::is_documentation;
+use ossc_modeldir::{ModelFiles, UsageLock, VersionLock};
 use ossc_spec::LoadSpec;
 use ossc_sys::in_use::is_any_open;
 

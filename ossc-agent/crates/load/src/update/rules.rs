@@ -7,9 +7,8 @@
 //! a listing is refused only on proof. This module does no I/O. The module `truncated` looks for the one proof that
 //! requires reading the weights.
 //!
-//! Large weights are split into *shards*, such as `model-00001-of-00003.safetensors`. An *index* is a JSON file that
-//! lists the shards or the components of a model. Other tools use the same file names for other formats, so an
-//! unparsable index is proof only if it replaces a parsable index.
+//! Other tools use the file names of an [index](ossc_formats::index) for other formats, so an unparsable index is proof
+//! only if it replaces a parsable index.
 //!
 //! Four more rules keep a valid listing from being refused:
 //!
@@ -20,20 +19,15 @@
 
 use std::collections::BTreeMap;
 
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-
-use crate::shards::{Names, find_gap, find_numbering_gap, has_unsplit_file, shards_of};
-use ossc_modeldir::{FileRole, extension_of, is_training_state, is_weights, split_folder, unsharded_name};
-use ossc_origin::may_be_weights;
+use crate::shards::{Names, find_gap, find_numbering_gap, has_unsplit_file};
+use ossc_formats::index::{components_of, is_any_index, is_pipeline_index, is_readable_index, shards_of};
+use ossc_formats::{
+    FileRole, index_name, is_named_like_weights, is_surely_weights, is_weights, may_be_weights, split_folder,
+    unsharded_name,
+};
 
 /// The start of a Git LFS pointer file (see its specification).
 const POINTER: &[u8] = b"version https://git-lfs";
-/// The file that lists the components of a diffusers pipeline. Each component has its own folder.
-const PIPELINE_INDEX: &str = "model_index.json";
-/// The file extensions that show a folder to be a model, even if the folder has no configuration file. `.bin` and
-/// `.npz` are not among them, because data and compiled kernels also use these extensions.
-const MODEL_FORMATS: [&str; 6] = ["safetensors", "gguf", "onnx", "pt", "pth", "ckpt"];
 
 /// Paths of files with their sizes.
 type Sizes = BTreeMap<String, u64>;
@@ -51,8 +45,7 @@ impl ModelDepth {
         let parts = files.iter().filter(|(name, size)| is_weights(name, **size) || is_any_index(name));
         let top = parts.map(|(name, _)| depth_of(name)).min().unwrap_or(0);
 
-        let is_pipeline =
-            files.keys().any(|name| split_folder(name).1 == PIPELINE_INDEX && depth_of(name) == top);
+        let is_pipeline = files.keys().any(|name| is_pipeline_index(name) && depth_of(name) == top);
         Self(top + usize::from(is_pipeline))
     }
 
@@ -143,8 +136,7 @@ impl Update {
     pub(super) fn find_fault(&self) -> Option<String> {
         let present: Names =
             self.listed.keys().chain(self.excluded.keys()).chain(&self.kept).cloned().collect();
-        // A size of 0 makes `is_weights` judge by the name alone.
-        let has_new_weights = self.fetched.iter().any(|name| is_weights(name, 0));
+        let has_new_weights = self.fetched.iter().any(|name| is_named_like_weights(name));
 
         for (name, bytes) in &self.contents {
             if bytes.starts_with(POINTER) {
@@ -188,10 +180,10 @@ impl Update {
         }
 
         let model = ModelDepth::of(&self.listed);
-        let has_excluded_index =
-            |name: &str| self.excluded.contains_key(&format!("{}.index.json", unsharded_name(name)));
+        let has_excluded_index = |name: &str| self.excluded.contains_key(&index_name(&unsharded_name(name)));
         let shards = self.listed.keys().filter(|name| model.contains(name) && !has_excluded_index(name));
-        let indexed = self.contents.iter().flat_map(|(name, bytes)| shards_of(name, bytes)).collect();
+        let indexed =
+            self.contents.iter().filter_map(|(name, bytes)| shards_of(name, bytes)).flatten().collect();
         find_numbering_gap(shards, present, &indexed)
     }
 
@@ -210,7 +202,7 @@ impl Update {
         // A new file of an unknown kind may be the model in another format. A name that begins with a dot does not
         // count, because uploads give such names to their unfinished files.
         let may_be_model = |(name, size): (&String, &u64)| {
-            let is_ruled_out = *size == 0 || is_training_state(name) || split_folder(name).1.starts_with('.');
+            let is_ruled_out = *size == 0 || split_folder(name).1.starts_with('.');
             self.fetched.contains(name) && may_be_weights(name, *size) && !is_ruled_out
         };
         let loaded_model = ModelDepth::of(&self.loaded);
@@ -224,7 +216,7 @@ impl Update {
         let has_configuration = self.loaded.keys().any(|name| FileRole::of(name) == FileRole::Configuration);
         let mut weights =
             self.removed().filter(|(name, size)| is_weights(name, **size)).map(|(name, _)| name);
-        weights.find(|name| has_configuration || MODEL_FORMATS.contains(&extension_of(name)))
+        weights.find(|name| has_configuration || is_surely_weights(name))
     }
 }
 
@@ -232,43 +224,9 @@ fn any_weights(files: &Sizes) -> bool {
     files.iter().any(|(name, size)| is_weights(name, *size))
 }
 
-/// Whether a file of this name lists the shards of a checkpoint or the components of a pipeline.
-pub(super) fn is_any_index(name: &str) -> bool {
-    FileRole::of(name) == FileRole::Index || split_folder(name).1 == PIPELINE_INDEX
-}
-
-/// Whether an engine could parse this index, and would find at least one entry in it.
-pub(super) fn is_readable_index(name: &str, bytes: &[u8]) -> bool {
-    type Entries = BTreeMap<String, IgnoredAny>;
-
-    #[derive(Deserialize)]
-    struct ShardIndex {
-        weight_map: Entries,
-    }
-
-    // Accept what Python's `json` module accepts: a leading byte order mark, and `NaN` and `Infinity` as numbers.
-    let text = String::from_utf8_lossy(bytes);
-    let text = text.trim_start_matches('\u{feff}').replace("NaN", "0").replace("Infinity", "0");
-
-    // `split_folder` returns the folder and the file name. A pipeline's index has its entries at the top level.
-    let entries = if split_folder(name).1 == PIPELINE_INDEX {
-        serde_json::from_str::<Entries>(&text)
-    } else {
-        serde_json::from_str::<ShardIndex>(&text).map(|index| index.weight_map)
-    };
-    entries.is_ok_and(|entries| !entries.is_empty())
-}
-
 /// Finds a pipeline component whose folder is empty, or holds only a configuration. `None` if `index` is not the index
 /// of a pipeline.
 fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<String> {
-    // `PIPELINE_INDEX` is a constant, so this pattern matches only a file of that name.
-    let (folder, PIPELINE_INDEX) = split_folder(index) else { return None };
-    let entries: BTreeMap<String, serde_json::Value> = serde_json::from_slice(bytes).ok()?;
-
-    // The entry of a component has the value `[LIBRARY, CLASS]`. An unused component has `[null, null]`. Keys that
-    // begin with an underscore are metadata.
-    let components = entries.iter().filter(|(key, value)| !key.starts_with('_') && value[1].is_string());
     // `FileRole::Data` is any file but an index or a configuration. A name with a final slash is an empty folder.
     let is_content = |name: &&String| FileRole::of(name) == FileRole::Data && !name.ends_with('/');
     let is_absent = |component_folder: &String| {
@@ -277,7 +235,7 @@ fn find_absent_component(index: &str, bytes: &[u8], names: &Names) -> Option<Str
             names.range(component_folder.clone()..).take_while(|name| name.starts_with(component_folder));
         !files.any(|name| is_content(&name))
     };
-    components.map(|(key, _)| format!("{folder}{key}/")).find(is_absent)
+    components_of(index, bytes)?.into_iter().find(is_absent)
 }
 
 #[cfg(test)]
@@ -295,7 +253,7 @@ mod tests {
             let bytes = contents.map(|text| match text {
                 "lfs" => b"version https://git-lfs.github.com/spec/v1\n".to_vec(),
                 "empty" => Vec::new(),
-                components if name.ends_with(PIPELINE_INDEX) => {
+                components if is_pipeline_index(name) => {
                     let mut map = serde_json::json!({"_class_name": ["a", "B"], "checker": [null, null]});
                     components
                         .split(',')
@@ -349,7 +307,10 @@ mod tests {
             (SINGLE, "README.md", "no weights at all"),
             (SINGLE, "*config.json rng_state.pth optimizer.pt:200", "no weights at all"),
             (SINGLE, "config.json tokenizer.model LICENSE m.plan:0 .m.safetensors.x7Qz", "no weights at all"),
+            (SINGLE, "config.json scheduler.pt scaler.pt", "no weights at all"),
             ("m.onnx vocab.spm", "vocab.spm", "no weights at all"),
+            ("m.nemo", "README.md", "no weights at all"),
+            ("prompt-optimizer.gguf", "README.md", "no weights at all"),
             ("config.json m.engine", "*config.json", "no weights at all"),
             ("config.json m.unknown:100000000", "README.md", "no weights at all"),
             ("m.gguf +other.gguf", "README.md", "m.gguf would be removed"),
@@ -432,23 +393,6 @@ mod tests {
         ] {
             let fault = update(loaded, listed).find_fault();
             assert_eq!(fault.is_some(), is_refused, "{loaded} -> {listed}: {fault:?}");
-        }
-    }
-
-    #[test]
-    fn an_index_is_readable_if_python_finds_entries_in_it() {
-        for (text, is_readable) in [
-            (r#"{"weight_map": {"a": "a.bin"}}"#, true),
-            (r#"{"metadata": {"loss": NaN, "limit": -Infinity}, "weight_map": {"a": ["a.bin"]}}"#, true),
-            ("\u{feff}{\"weight_map\": {\"a\": \"a.bin\"}}", true),
-            (r#"{"weight_map": {"a": "a.bin""#, false),
-            (r#"{"weight_map": {}}"#, false),
-            ("{}", false),
-            ("<html>", false),
-            ("\0\0\0\0", false),
-            ("", false),
-        ] {
-            assert_eq!(is_readable_index("m.bin.index.json", text.as_bytes()), is_readable, "{text}");
         }
     }
 }

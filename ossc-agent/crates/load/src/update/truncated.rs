@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::listing::MAX_PARALLEL_REQUESTS;
 use ossc_base::Object;
-use ossc_order::model_header::{HeaderError, is_model_file, min_file_len};
+use ossc_formats::header::{HeaderError, has_known_header, min_file_len};
 use ossc_origin::Client;
 
 /// The size of the first request, which is enough for most safetensors headers. GGUF headers are several MiB long.
@@ -37,7 +37,7 @@ pub(super) async fn find(
     let complete_etags_on_disk =
         LazyLock::new(|| ossc_modeldir::complete_etags(model_dir).unwrap_or_default());
     let new_objects = objects.filter(|object| {
-        is_model_file(&object.name) && !complete_etags_on_disk.contains(object.etag.as_str())
+        has_known_header(&object.name) && !complete_etags_on_disk.contains(object.etag.as_str())
     });
 
     let checks = stream::iter(new_objects).map(|object| timeout(HEADER_TIMEOUT, check(client, object)));

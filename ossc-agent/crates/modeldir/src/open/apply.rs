@@ -28,7 +28,6 @@ use super::Start;
 use crate::data_file::{Descriptor, File, Parts};
 use crate::dir::{ignore_refused_chmod, open_path};
 use crate::error::{Context, Error, Result};
-use crate::file_role::is_weights;
 use crate::loaded::Location;
 use crate::model_files::{FileCount, MAX_SINGLE_SYNCS, ModelFiles, OpenReport, PendingStart};
 use crate::object_path::ObjectPath;
@@ -43,6 +42,7 @@ use crate::start_plan::{PlannedFile, StartPlan};
 use crate::state_dir::{self, DATA_MODE, StateDir, earlier_name};
 use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
+use ossc_formats::is_weights;
 use ossc_sys::file::modes::{self, Permissions};
 use ossc_sys::file::{self, FileStat};
 

@@ -25,7 +25,6 @@ use nix::unistd::geteuid;
 use super::Start;
 use crate::compare;
 use crate::error::{Error, Result};
-use crate::file_role::{rival_names, unsharded_name};
 use crate::model_dir::Entry;
 use crate::object_path::ObjectPath;
 use crate::placeholder;
@@ -36,6 +35,7 @@ use crate::start_options::DirectoryRole;
 use crate::start_plan::{Found, PlannedFile, Planner, StartPlan, UnlistedName};
 use crate::state_dir::Records;
 use ossc_base::Object;
+use ossc_formats::{rival_names, unsharded_name};
 use ossc_sys::file::FileStat;
 
 impl Start {

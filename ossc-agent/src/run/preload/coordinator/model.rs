@@ -29,10 +29,11 @@ use crate::run::preload::connector::Settings;
 use ossc_base::env_vars::internal::OSSC_RUN_VERSION;
 use ossc_base::{Object, version_of};
 use ossc_config::ChosenVersion;
+use ossc_formats::is_weights;
 use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::recorded;
 use ossc_modeldir::{
-    INCOMING_DIR, NewFiles, STATE_DIR, UsageLock, VersionLock, is_weights, reader_of_update, roll_back_update,
+    INCOMING_DIR, NewFiles, STATE_DIR, UsageLock, VersionLock, reader_of_update, roll_back_update,
 };
 
 /// What a waiting process is told.

@@ -14,10 +14,10 @@ use std::path::Path;
 use crate::error::LoadError;
 use ossc_base::Object;
 use ossc_config::Config;
+use ossc_formats::is_essential;
 use ossc_load::other_users::is_loaded_by_other_user;
 use ossc_load::version::Basis;
 use ossc_load::{Purpose, SourceAnswer};
-use ossc_modeldir::is_essential;
 use ossc_origin::Observers;
 
 /// How the served files differ from the listed objects.

@@ -9,62 +9,11 @@ use std::collections::HashSet;
 use crate::list::choose::SkippedObjects;
 use crate::list::listed::ListedObject;
 use ossc_base::{ByteSize, Object};
-
-/// Names of folders that contain copies of the weights for other programs.
-const COPY_FOLDERS: [&str; 6] = ["onnx", "openvino", "coreml", "original", "metal", "flax"];
-/// Suffixes of weight files for programs other than PyTorch.
-const OTHER_SUFFIXES: [&str; 11] = [
-    ".msgpack",
-    ".h5",
-    ".ot",
-    ".onnx",
-    ".onnx_data",
-    ".tflite",
-    ".mlmodel",
-    ".gguf",
-    ".ggml",
-    ".nemo",
-    ".pdparams",
-];
-/// Suffixes of the files that PyTorch itself writes.
-const PYTORCH_SUFFIXES: [&str; 5] = [".bin", ".bin.index.json", ".pt", ".pth", ".ckpt"];
-/// A file with one of `PYTORCH_SUFFIXES` counts as a weight file only if its name contains one of these words. The
-/// suffix alone is not enough, because a file such as `training_args.bin` contains no weights.
-const WEIGHT_WORDS: [&str; 2] = ["model", "consolidated"];
-
-/// The format of a weight file. The variants are ordered from best to worst, so a smaller value is a better format.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Format {
-    Safetensors,
-    /// The whole model in its authors' own layout (`consolidated*.safetensors`). A repository may have these files in
-    /// addition to the usual safetensors files.
-    Consolidated,
-    PyTorch,
-    Other,
-}
-
-impl Format {
-    /// Determines a file's format from its name. Returns `None` for a file that contains no weights.
-    fn of(name: &str) -> Option<Self> {
-        let name = name.to_ascii_lowercase();
-        let (folder, file) = name.rsplit_once('/').unwrap_or(("", &name));
-        let has_suffix = |ends: &[&str]| ends.iter().any(|end| file.ends_with(end));
-
-        if folder.split('/').any(|part| COPY_FOLDERS.contains(&part)) || has_suffix(&OTHER_SUFFIXES) {
-            Some(Self::Other)
-        } else if has_suffix(&[".safetensors", ".safetensors.index.json"]) {
-            Some(if file.starts_with("consolidated") { Self::Consolidated } else { Self::Safetensors })
-        } else {
-            let is_weight =
-                has_suffix(&PYTORCH_SUFFIXES) && WEIGHT_WORDS.iter().any(|word| file.contains(word));
-            is_weight.then_some(Self::PyTorch)
-        }
-    }
-}
+use ossc_formats::{Format, split_folder};
 
 /// Splits the listing of a repository in two: the files to download, and the redundant copies of the weights.
 pub(super) fn split_off_copies(listed: Vec<ListedObject>) -> (Vec<ListedObject>, Vec<Object>) {
-    let folder = |name: &str| name.rsplit_once('/').map_or("", |(folder, _)| folder).to_owned();
+    let folder = |name: &str| split_folder(name).0.to_owned();
 
     // Note which formats each folder has. `Other` is left out, because the worst format makes no file a copy.
     let mut folder_formats = HashSet::new();

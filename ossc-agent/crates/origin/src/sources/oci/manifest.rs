@@ -11,7 +11,6 @@
 //! Sources: the OCI Image Specification 1.1, the ModelPack specification, Docker Model Runner's
 //! `pkg/distribution/types`, and Ollama's `server/images.go`.
 
-use std::path::Path;
 use std::time::SystemTime;
 
 use serde::Deserialize;
@@ -20,6 +19,7 @@ use serde_json::Value;
 use super::reference::sha256;
 use crate::clock::parse_time;
 use ossc_base::{ByteSize, Digest, Object};
+use ossc_formats::shard_name;
 
 /// The `Accept` header of a request for a manifest. It lists all supported manifest types, because a registry responds
 /// with 404 if the manifest's type is missing from the header.
@@ -30,13 +30,7 @@ pub(super) const MEDIA_TYPES: &str = "application/vnd.oci.image.manifest.v1+json
 const MAX_LAYERS: usize = 20_000;
 /// Maximum size in bytes of a compressed layer that counts as part of the base image. For comparison, the layer of Red
 /// Hat's base image ubi9 has 80 MB.
-///
-/// `may_be_weights` uses the same limit: any larger file may contain weights, whatever its name.
 const MAX_BASE_BYTES: u64 = 256 << 20;
-/// Extensions of the files that accompany weights: configuration, tokenizer, code and documentation. The empty string
-/// stands for a file without an extension, such as `LICENSE`.
-const COMPANION_EXTENSIONS: [&str; 12] =
-    ["", "json", "yaml", "yml", "txt", "model", "tiktoken", "jinja", "py", "md", "png", "jpg"];
 /// The annotations that may contain the name of a layer's file, in order of precedence.
 const NAME_KEYS: [&str; 3] =
     ["org.cncf.model.filepath", "org.cnai.model.filepath", "org.opencontainers.image.title"];
@@ -117,18 +111,6 @@ impl Descriptor {
     fn is_model_card(&self) -> bool {
         self.annotations["io.opendatahub.modelcar.layer.type"] == "modelcard"
     }
-}
-
-/// Whether a file may contain weights.
-///
-/// Weights have many formats, so this returns true for every file that is not known to be something else. It always
-/// returns true for a file with the stem `model`, because XGBoost writes its weights to `model.json`.
-#[must_use]
-pub fn may_be_weights(name: &str, size: u64) -> bool {
-    let path = Path::new(name);
-    let extension = path.extension().unwrap_or_default();
-    let is_companion = COMPANION_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
-    !is_companion || path.file_stem().is_some_and(|stem| stem == "model") || size > MAX_BASE_BYTES
 }
 
 impl Manifest {
@@ -262,8 +244,7 @@ impl Manifest {
             |layers: usize| self.layers.iter().take(layers).filter(|layer| layer.media_type == kind).count();
         let number = count_in_first(index + 1);
         let all = count_in_first(self.layers.len());
-        let part = if all > 1 { format!("-{number:05}-of-{all:05}") } else { String::new() };
-        Ok(format!("{stem}{part}{extension}"))
+        Ok(if all > 1 { shard_name(stem, number, all, extension) } else { format!("{stem}{extension}") })
     }
 }
 

@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::OnceCell;
 
 use super::login::Login;
-use super::manifest::{Layer, MEDIA_TYPES, Manifest, Packing, may_be_weights};
+use super::manifest::{Layer, MEDIA_TYPES, Manifest, Packing};
 use super::overlay::{Change, Overlay};
 use super::reference::sha256;
 use super::tar::TarIndex;
@@ -48,6 +48,7 @@ use crate::source::Source;
 use crate::sources::hub::repository::{HubHeaders, Repository, file};
 use crate::sparse::SparseFile;
 use ossc_base::{Digest, Object, Polynomial, lock, validate_object_name};
+use ossc_formats::may_be_weights;
 use ossc_http::proxy_variables::ProxyVariables;
 use ossc_http::request_observer::RequestObserver;
 

@@ -39,14 +39,29 @@ const MAX_DEPTH: u32 = 4;
 /// allows more.
 const MAX_DIMENSIONS: u32 = 16;
 
-/// Whether the file name ends with the extension of a supported format.
+/// Whether the file name ends with the extension of a format whose header this module reads.
 #[must_use]
-pub fn is_model_file(name: &str) -> bool {
+pub fn has_known_header(name: &str) -> bool {
     [SAFETENSORS, GGUF].iter().any(|suffix| name.ends_with(suffix))
 }
 
+/// Recognizes a format of weights by a file's first bytes, and returns the usual extension of that format.
+#[must_use]
+pub fn suffix_of_format(first_bytes: &[u8]) -> Option<&'static str> {
+    match first_bytes {
+        [b'G', b'G', b'U', b'F', ..] => Some(GGUF),
+        // The file begins with the length of its header, as a little-endian 64-bit number whose upper half is zero. The
+        // header's JSON follows.
+        [_, _, _, _, 0, 0, 0, 0, b'{', b'"', ..] => Some(SAFETENSORS),
+        _ => None,
+    }
+}
+
 /// The length in bytes of the header of file `name`, whose first bytes are `prefix`.
-pub(super) fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
+///
+/// # Errors
+/// If `prefix` is too short to tell, or is no valid header.
+pub fn header_len(name: &str, prefix: &[u8]) -> Result<u64, HeaderError> {
     parse(name, &mut Cursor::new(prefix))
 }
 
