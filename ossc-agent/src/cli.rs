@@ -220,7 +220,7 @@ pub fn run() -> Exit {
         exit::report(error, log_on_stderr)
     };
 
-    let config = match ossc_config::resolve(&cli.flags, &environment) {
+    let config = match ossc_engines::resolve(&cli.flags, &environment) {
         Ok(config) => config,
         Err(error) => return report(&error.into(), exit::NO_LOG_ON_STDERR),
     };

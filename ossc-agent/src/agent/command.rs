@@ -314,7 +314,7 @@ mod tests {
     fn signal_before_the_start_becomes_the_exit_status() {
         let config = |command| {
             let environment = [("OSSC_FROM", "hf://a/b"), ("HOME", "/home/u")].into();
-            ossc_config::resolve(&Flags { command, ..Flags::default() }, &environment).unwrap()
+            ossc_engines::resolve(&Flags { command, ..Flags::default() }, &environment).unwrap()
         };
         let (with, without) = (config(vec!["true".into()]), config(Vec::new()));
         let (mut waiting, mut absent) =

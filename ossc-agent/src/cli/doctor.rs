@@ -45,7 +45,7 @@ impl Doctor {
                 Ok(Some(peers)) => check_peers(&peers).await,
                 peers => {
                     // An error in the settings does not end the command. It is passed on, to appear in the report.
-                    let config = peers.and_then(|_| ossc_config::resolve(&self.flags, &environment));
+                    let config = peers.and_then(|_| ossc_engines::resolve(&self.flags, &environment));
                     let config_or_error = config.as_ref().map_err(|error| error as &dyn std::error::Error);
                     run_checks(config_or_error, Duration::from_secs(self.measure.into())).await
                 }

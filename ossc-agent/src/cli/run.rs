@@ -238,11 +238,12 @@ fn run_sidecar(flags: &Flags, environment: &Environment) -> Exit {
 /// Unlike the loader, this agent reads the settings itself. There are two reasons: root may
 /// read a configuration file that the user cannot, and an agent restarts by executing its own command line.
 fn run_elevated_agent(flags: &Flags, environment: &Environment, launcher: u32) -> Exit {
-    let config =
-        match ModelSettings::read(flags, environment).and_then(|settings| settings.for_elevated_agent()) {
-            Ok(config) => config,
-            Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
-        };
+    let config = match ModelSettings::read(flags, environment, ossc_engines::read(flags, environment))
+        .and_then(|settings| settings.for_elevated_agent())
+    {
+        Ok(config) => config,
+        Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
+    };
     // The agent can wipe all secrets from its environment, because the launcher starts the program and passes the
     // secrets on to it.
     privileges::wipe_env_vars(&ossc_config::secret_variables());

@@ -90,7 +90,7 @@ pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, 
 ///
 /// On failure, prints the error and returns the exit status.
 pub(super) fn resolve_config(flags: &Flags) -> Result<Config, Exit> {
-    let config = ossc_config::resolve(flags, &Environment::from_process())
+    let config = ossc_engines::resolve(flags, &Environment::from_process())
         .map_err(|error| exit::report(&agent::Error::from(error), exit::NO_LOG_ON_STDERR))?;
     // Log to standard error even if a log file is configured.
     let log = ossc_config::Log { path: None, ..config.log.clone() };

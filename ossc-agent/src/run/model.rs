@@ -34,7 +34,7 @@ pub(crate) struct Model {
 impl Model {
     /// Reads and validates the settings of the model that [`Flags::model_index`] selects.
     pub(crate) fn read(flags: &Flags, environment: &Environment) -> Result<Self, ossc_config::Error> {
-        Self::new(ModelSettings::read(flags, environment)?)
+        Self::new(ModelSettings::read(flags, environment, ossc_engines::read(flags, environment))?)
     }
 
     pub(super) fn new(settings: ModelSettings) -> Result<Self, ossc_config::Error> {

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use super::{Environment, Flags, config_file, merge, resolve, secret_variables};
+use super::{CommandReading, Environment, Flags, config_file, merge, resolve, secret_variables};
 
 type Target = fn(&[u8]);
 
@@ -28,7 +28,8 @@ fn configuration(bytes: &[u8]) {
         .count();
     let shows = |shown: String| shown.contains(SECRET) && secrets == text.matches(SECRET).count();
     let flags = Flags::default();
-    let Ok(merged) = merge::merge(&flags, &env, file, Path::new("config.json")) else { return };
+    let reading = CommandReading::without_program(&env);
+    let Ok(merged) = merge::merge(&flags, &env, reading, file, Path::new("config.json")) else { return };
     match resolve::check(&flags, &merged, &env) {
         Ok(config) => {
             for source in config.sources.iter() {

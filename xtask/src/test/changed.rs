@@ -34,10 +34,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("OSSC_TEST_CASES=60 xtask test --release a_program_does_the_same an_engine_reads_the_same", RUN),
     ("xtask test --release llama_cpp_does_the_same real_loaders", RUN),
     ("xtask test --release the_real_llama_server_answers rootless_podman", RUN),
-    (
-        "xtask test --release wherever_it_does_from_the_disk",
-        &[":load/src/medium", ":config/src/hub_command/memory"],
-    ),
+    ("xtask test --release wherever_it_does_from_the_disk", &[":load/src/medium", ":engines/src/memory"]),
     ("xtask vm 6.12 --test run::numa", &[":sys/src/numa", ":sys/src/mapped_file", ":sys/src/tmpfs"]),
     ("xtask test --release matrix::every_cell", STARTS),
     ("OSSC_TEST_CASES=192 xtask test --release no_stop_leaves", STOPS),
@@ -62,7 +59,7 @@ const RULES: &[(&str, &[&str])] = &[
     ("xtask dist --try", &["packaging", "xtask/src/dist"]),
 ];
 const RUN: &[&str] =
-    &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub", ":spec"];
+    &["ossc-agent/src/run", "ossc-agent/src/cli/run", ":hub-cache", ":config/src/hub", ":engines", ":spec"];
 /// What decides which version a program gets, and where.
 const STARTS: &[&str] = &[
     ":driver",

@@ -60,14 +60,14 @@ impl Environment {
 
     /// The environment with one more variable.
     #[must_use]
-    pub(super) fn with(mut self, name: &str, value: &str) -> Self {
+    pub fn with(mut self, name: &str, value: &str) -> Self {
         self.0.insert(name.to_owned(), value.to_owned());
         self
     }
 
     /// The environment without this variable.
     #[must_use]
-    pub(super) fn without(mut self, name: &str) -> Self {
+    pub fn without(mut self, name: &str) -> Self {
         self.0.remove(name);
         self
     }
@@ -84,7 +84,8 @@ impl Environment {
 
     /// The home directory of this process's user. Falls back to the account database, because system services have no
     /// HOME variable.
-    pub(super) fn home_dir(&self) -> Option<PathBuf> {
+    #[must_use]
+    pub fn home_dir(&self) -> Option<PathBuf> {
         let from_passwd = || User::from_uid(geteuid()).ok().flatten().map(|user| user.dir);
         let home = self.get("HOME").filter(|home| !home.contains(char::REPLACEMENT_CHARACTER));
         home.map(PathBuf::from).or_else(from_passwd)

@@ -501,7 +501,9 @@ pub enum Subcommand {
 }
 
 impl Subcommand {
-    pub(super) fn is_run(self) -> bool {
+    /// Whether this is `ossc-agent run`.
+    #[must_use]
+    pub fn is_run(self) -> bool {
         self == Self::Run
     }
 }

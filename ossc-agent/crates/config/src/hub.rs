@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
 
-use super::hub_command::{CacheUse, Program};
-use super::{Environment, HubCache, HubClient, LoadSpec, Weights};
+use super::{Environment, HubCache, HubClient, LoadSpec, Program, Weights};
+use ossc_base::text::parse_bool;
 use ossc_origin::{Hub, Variables as _};
 
 /// Returns the model directory in a hub's cache, if the user passed the model's URL in place of a `path`.
@@ -67,13 +67,10 @@ pub(super) fn use_cache(
     // True for a program that downloads with its own code instead of `huggingface_hub`.
     let has_own_client = program.has_own_client;
     let weights = Some(program.weights.clone());
-    let (client, weights) = if program.cache_use == CacheUse::Offline {
+    let (client, weights) = if offline_variables.iter().any(|name| sets_to_true(command, name)) {
         // An offline program cannot fetch a missing file, so drop the rule that would narrow the download. Keep the
         // rule only if the command names one GGUF model.
         (HubClient::Offline, weights.filter(|weights| matches!(weights, Weights::Gguf { .. })))
-    } else if program.cache_use == CacheUse::TriesCacheFirst {
-        // The program may use the cache without asking the hub, so the cache must have every format that it may want.
-        (HubClient::Offline, Some(Weights::AllFormats))
     } else if found.hub == Hub::HuggingFace && !has_own_client {
         // The program uses huggingface_hub, which waits for the lock files in the cache.
         (HubClient::Locking, weights)
@@ -92,6 +89,17 @@ pub(super) fn use_cache(
 
     prefix_to_patterns(source);
     (client, weights)
+}
+
+/// Whether the command line gives the variable `name` a true value, as `env NAME=1` and `srun --export=NAME=1` do.
+fn sets_to_true(command: &[OsString], name: &str) -> bool {
+    let assignment = format!("{name}=");
+    let is_true = |rest: &str| {
+        let value =
+            rest.trim_start_matches(['"', '\'']).split(|letter: char| !letter.is_alphanumeric()).next();
+        value.and_then(parse_bool) == Some(true)
+    };
+    command.iter().any(|word| word.to_string_lossy().split(&assignment).skip(1).any(is_true))
 }
 
 /// Replaces a URL's path inside a repository with patterns that select the same files.
@@ -130,7 +138,7 @@ pub(super) fn home_dir(env: &Environment, starts_engine: bool) -> Option<PathBuf
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Flags, Subcommand, WaitMode, model_dir, resolve};
+    use crate::{Config, Flags, model_dir, resolve};
     use ossc_origin::{CredentialSource, HUGGING_FACE, Kind, MODELSCOPE, Secret};
 
     fn resolved(flags: Flags, pairs: &[(&str, &str)]) -> Config {
@@ -171,48 +179,6 @@ mod tests {
         assert_eq!(region(&[from, near]).as_deref(), Some("cn-beijing"));
         assert_eq!(region(&[from, near, ("OSSC_REGION", "cn-hangzhou")]).as_deref(), Some("cn-hangzhou"));
         assert_eq!(region(&[("OSSC_FROM", "hf://a/b"), near]), None);
-    }
-
-    #[test]
-    fn the_command_names_a_model_if_nothing_else_does() {
-        let flags = Flags { command: ["vllm", "serve", "a/b"].map(Into::into).to_vec(), ..Flags::default() };
-        let named = resolved(flags.clone(), &[("HF_HUB_OFFLINE", "1")]);
-        assert_eq!((named.sources[0].url(), named.offline), ("hf://a/b/".to_owned(), true));
-        assert!(!crate::secret_variables_of(&named).contains(&c"HF_TOKEN"));
-        let chosen = resolved(flags.clone(), &[("OSSC_INCLUDE", "*.bin")]);
-        assert_eq!(chosen.sources[0].include, ["*.bin"]);
-        let other = resolved(flags, &[("OSSC_FROM", "hf://c/d")]);
-        assert_eq!((other.load.sources[0].bucket.as_str(), other.run.named_by), ("c/d", None));
-        let alone = resolved(Flags::default(), &[("OSSC_FROM", "hf://c/d")]);
-        assert!(crate::secret_variables_of(&alone).contains(&c"HF_TOKEN"));
-    }
-
-    #[test]
-    fn only_run_goes_offline_with_its_program() {
-        let command: Vec<_> = ["env", "HF_HUB_OFFLINE=1", "vllm", "serve", "a/b"].map(Into::into).into();
-        for (subcommand, mode) in [
-            (Subcommand::Service, WaitMode::Service),
-            (Subcommand::Run, WaitMode::Launcher(HubClient::Offline)),
-        ] {
-            let config = resolved(Flags { command: command.clone(), subcommand, ..Flags::default() }, &[]);
-            assert_eq!(
-                (config.offline, config.wait_mode, config.load.weights),
-                (subcommand.is_run(), mode, None)
-            );
-        }
-    }
-
-    #[test]
-    fn a_program_behind_gosu_has_the_cache_of_its_user() {
-        for line in ["gosu root ./serve", "nice su-exec 0:0 vllm serve a/b", "runuser -u root -- ./serve"] {
-            let flags = Flags {
-                command: line.split(' ').map(Into::into).collect(),
-                subcommand: Subcommand::Run,
-                ..Flags::default()
-            };
-            let folder = resolved(flags, &[("OSSC_FROM", "hf://a/b")]).load.hub_cache.unwrap().folder;
-            assert_eq!(folder, Path::new("/root/.cache/huggingface/hub/models--a--b"), "{line}");
-        }
     }
 
     #[test]
@@ -270,33 +236,17 @@ mod tests {
     }
 
     #[test]
-    fn a_token_in_the_command_is_not_implicit() {
-        let env = Environment::from([
-            ("HOME", "/home/u"),
-            ("HF_TOKEN", "t"),
-            ("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1"),
-        ]);
-        for (command, source) in [("hf download a/b", "anonymous"), ("hf download a/b --token u", "HF_TOKEN")]
-        {
-            let flags =
-                Flags { command: command.split(' ').map(OsString::from).collect(), ..Flags::default() };
-            let config = resolve(&flags, &env).unwrap();
-            assert_eq!(config.load.sources[0].credentials.name(), source, "{command}");
-        }
-    }
-
-    #[test]
-    fn a_profile_applies_unless_the_program_uses_another_token() {
-        let env = Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t"), ("HF_PROFILE", "p")]);
-        for (command, source) in [
-            ("vllm serve a/b", "profile p in /home/u/.cache/huggingface/stored_tokens"),
-            ("hf download a/b --token u", "HF_TOKEN"),
-            ("llama-server -hf a/b", "HF_TOKEN"),
+    fn a_command_is_offline_if_it_sets_the_variable_to_true() {
+        for (word, expected) in [
+            ("OFF=1", true),
+            ("--env=OFF=true", true),
+            ("--export=ALL,OFF=1,A=0", true),
+            ("export OFF='YES'; python x.py", true),
+            ("OFF=0", false),
+            ("OFF=", false),
+            ("OFF=10", false),
         ] {
-            let flags =
-                Flags { command: command.split(' ').map(OsString::from).collect(), ..Flags::default() };
-            let config = resolve(&flags, &env).unwrap();
-            assert_eq!(config.load.sources[0].credentials.name(), source, "{command}");
+            assert_eq!(sets_to_true(&["env".into(), word.into()], "OFF"), expected, "{word}");
         }
     }
 }

@@ -4,8 +4,8 @@
 //! file, and a flag overrides both. The file's format comes from the OSS Connector, another model loader that ossc can
 //! replace.
 //!
-//! The module `cli` calls [`resolve()`] once at startup. No port is bound and no file is created until that call
-//! succeeds.
+//! [`resolve_for`] is called once at startup. No port is bound and no file is created until that call succeeds. This crate
+//! knows no engine: it is told what the user's program needs by a [`CommandReading`].
 //!
 //! The other crates define their own structs for their settings, and this crate fills them in. So only this crate knows
 //! the names of JSON keys and environment variables. The exception is the variables of one kind of store, such as S3,
@@ -18,8 +18,8 @@ mod flags;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../../tests/fuzz/targets/config.rs"]
 pub mod fuzzing;
+mod gguf_url;
 mod hub;
-mod hub_command;
 mod keys;
 mod layer;
 mod merge;
@@ -28,23 +28,28 @@ mod paths;
 mod peer_flags;
 mod peers;
 mod portable;
+mod program;
 mod resolve;
 mod settings;
 mod source;
-mod source_url;
+pub mod source_url;
+mod spec_types;
 mod url_cache;
 mod values;
 
 pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
-pub use hub_command::{Preload, has_known_engine, whole_series};
+pub use gguf_url::{GgufUrl, whole_series};
 pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
 };
+pub use program::{CommandReading, LocalCopy, NamedModel, NoModel, Nodes, PATH_MARK, Preload, Program, Word};
+#[cfg(test)]
+use resolve::resolve;
 pub use resolve::{
-    DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve, resolve_json, state_dir, warmup,
+    DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve_for, resolve_json, state_dir, warmup,
 };
 pub use settings::{
     Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DiskCopy, EvictionLimits, Log, LogFormat,

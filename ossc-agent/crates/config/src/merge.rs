@@ -7,9 +7,7 @@
 //! behind a source is its *store*: an object store, or a model hub such as Hugging Face. Each source gets its own
 //! settings, because the endpoint and the credentials of one store do not fit another store.
 //!
-//! With `ossc-agent run vllm serve ORG/NAME`, no setting names the model. The model is then taken from the command of
-//! the user's program, here the inference *engine* vLLM. That command may also name *companions*, which are additional
-//! models such as LoRA adapters.
+//! If no setting names the model, it is taken from the command of the user's program, as the [`CommandReading`] has it.
 //!
 //! A node may also run ossc as a system *service*. The default configuration file then describes the service's model,
 //! so some of its keys must not apply to other commands.
@@ -21,8 +19,8 @@ use serde_json::Value;
 
 use super::config_file::{Object, keep_machine_keys, remove_placeholders, set, take};
 use super::flags::VARIABLES;
-use super::hub_command::{self, LocalCopy, NamedModel, NoModel, Program};
 use super::layer::Layer;
+use super::program::{CommandReading, LocalCopy, NamedModel, NoModel, Program};
 use super::source_url::{self, SourceUrl};
 use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, keys, values};
 use ossc_base::env_vars;
@@ -73,11 +71,12 @@ pub(super) struct Merged {
 pub(super) fn merge(
     flags: &Flags,
     env: &Environment,
+    reading: CommandReading,
     mut file: Object,
     path: &Path,
 ) -> Result<Merged, Error> {
     let urls = given_urls(flags, env);
-    let (program, named) = hub_command::find(flags, env);
+    let CommandReading { program, models: named, companions } = reading;
 
     let names_hub_model = match &named {
         Ok(_) => true,
@@ -108,7 +107,6 @@ pub(super) fn merge(
         Err(_) => None,
     };
     let main_url = urls.first().or(named_url).cloned();
-    let companions = hub_command::find_companions(flags, env);
     let mut urls = merged.select_model(flags, urls, named, companions, has_model_dir)?;
     if urls.is_empty() {
         // Use an empty URL, so that the loop below still merges the other settings. The missing URL is reported later.
@@ -138,11 +136,6 @@ pub(super) fn merge(
 
     if let Some(copy) = &merged.program.local_copy {
         adapt_to_copy(&mut merged.settings, copy);
-    }
-
-    // For a hub's model, check whether the program's scripts switch the hub's client to offline mode.
-    if let Some(clients) = layers.sources.first().and_then(|source| source.kind.hub) {
-        merged.program.read_scripts(flags, clients.offline_variables);
     }
     Ok(merged)
 }

@@ -1,7 +1,7 @@
 //! One model's settings for `ossc-agent run`, in a form that other processes can receive.
 //!
-//! The *launcher* is the `run` process that the user starts. It reads the command line, the configuration file and the
-//! program's scripts once, and sends the result to its helper processes. Each process then derives its own [`Config`].
+//! The *launcher* is the `run` process that the user starts. It reads the command line and the configuration file
+//! once, and sends the result to its helper processes. Each process then derives its own [`Config`].
 //!
 //! The configurations differ mainly in how the program waits for files that are still downloading:
 //! - With a plain *downloader*, the program's `huggingface_hub` library waits at its own lock files.
@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::merge::Merged;
 use super::resolve::{check, merge_for_run};
 use super::{
-    ChosenVersion, Config, DEFAULT_STATE_DIR, Environment, Error, Flags, HubClient, OnChange, WaitMode,
+    ChosenVersion, CommandReading, Config, DEFAULT_STATE_DIR, Environment, Error, Flags, HubClient, OnChange,
+    WaitMode,
 };
 
 /// How long the program's reads stay blocked while an agent under sudo restarts by re-executing itself.
@@ -38,12 +39,12 @@ impl fmt::Debug for ModelSettings {
 }
 
 impl ModelSettings {
-    /// Reads the settings of the model that [`Flags::model_index`] selects.
+    /// Reads the settings of the model that [`Flags::model_index`] selects. `reading` describes the program.
     ///
     /// # Errors
     /// If nothing names a model, or the configuration file is invalid.
-    pub fn read(flags: &Flags, env: &Environment) -> Result<Self, Error> {
-        Ok(Self { flags: flags.clone(), merged: merge_for_run(flags, env)?, env: env.clone() })
+    pub fn read(flags: &Flags, env: &Environment, reading: CommandReading) -> Result<Self, Error> {
+        Ok(Self { flags: flags.clone(), merged: merge_for_run(flags, env, reading)?, env: env.clone() })
     }
 
     /// Pins the model to one of the versions that the user's cache holds for its URL. Configurations that are built
@@ -137,16 +138,14 @@ fn audit_to_standard_error(config: &mut Config) {
 
 #[cfg(test)]
 mod tests {
-    use std::ffi::OsString;
-    use std::os::unix::ffi::OsStringExt as _;
-
     use super::{HubClient as C, WaitMode as W, *};
     use crate::Subcommand;
 
     fn settings(command: &str, flags: Flags) -> ModelSettings {
         let command = command.split(' ').map(Into::into).collect();
         let flags = Flags { command, subcommand: Subcommand::Run, ..flags };
-        ModelSettings::read(&flags, &Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t")])).unwrap()
+        let env = Environment::from([("HOME", "/home/u"), ("HF_TOKEN", "t")]);
+        ModelSettings::read(&flags, &env, crate::tests::reading(&flags, &env)).unwrap()
     }
 
     #[test]
@@ -158,29 +157,5 @@ mod tests {
 
         let llama = settings("llama-server -hf a/b", Flags::default());
         assert_eq!(llama.for_downloader().unwrap().wait_mode, W::Launcher(C::Online));
-    }
-
-    #[test]
-    fn a_helper_derives_the_same_configuration_as_its_launcher() {
-        let flags = Flags {
-            pids: vec![7],
-            no_warm: true,
-            on_disk: true,
-            on_change: Some(OnChange::Restart),
-            block_size: Some(ossc_base::ByteSize(1 << 20)),
-            state_dir: Some(OsString::from_vec(b"/state/\xff".to_vec()).into()),
-            ..Flags::default()
-        };
-        // Only the launcher starts the program.
-        let describe = |settings: &ModelSettings| {
-            let Config { load, agent, command, log, .. } = settings.for_library().unwrap();
-            format!("{load:?} {agent:?} {command:?} {log:?}")
-        };
-
-        for command in ["numactl -i 0 llama-server -hf a/b:Q8_0", "vllm serve s3://bucket/model"] {
-            let sent = settings(command, flags.clone());
-            let received = serde_json::from_slice(&serde_json::to_vec(&sent).unwrap()).unwrap();
-            assert_eq!(describe(&received), describe(&sent), "{command}");
-        }
     }
 }

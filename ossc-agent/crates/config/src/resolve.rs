@@ -24,6 +24,7 @@ use zeroize::Zeroizing;
 
 use super::config_file::Object;
 use super::merge::{Merged, given_urls, merge};
+use super::program::CommandReading;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
@@ -54,14 +55,21 @@ const MAX_TIMEOUT_SECONDS: u32 = 3600;
 /// The upper limit for the reader timeout: one year.
 const MAX_READER_TIMEOUT_SECONDS: u32 = 365 * 86_400;
 
+/// Like [`resolve_for`], for settings that concern no program.
+pub(super) fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
+    resolve_for(flags, env, CommandReading::without_program(env))
+}
+
 /// Builds the configuration from the command line, the environment and the configuration file.
-pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
+///
+/// `reading` describes the program in `flags`. `ossc_engines::resolve` supplies it.
+pub fn resolve_for(flags: &Flags, env: &Environment, reading: CommandReading) -> Result<Config, Error> {
     if flags.subcommand.is_run() {
-        return check(flags, &merge_for_run(flags, env)?, env);
+        return check(flags, &merge_for_run(flags, env, reading)?, env);
     }
 
     let (file, path) = read_file(flags, env)?;
-    let config = merge(flags, env, file, &path).and_then(|merged| check(flags, &merged, env));
+    let config = merge(flags, env, reading, file, &path).and_then(|merged| check(flags, &merged, env));
     config.map_err(|error| explain_missing(error, env))
 }
 
@@ -69,12 +77,16 @@ pub fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error> {
 ///
 /// A default configuration file that this user cannot read belongs to the node's service alone. Any other fault of the
 /// file is an error, because the file may name a proxy.
-pub(super) fn merge_for_run(flags: &Flags, env: &Environment) -> Result<Merged, Error> {
+pub(super) fn merge_for_run(
+    flags: &Flags,
+    env: &Environment,
+    reading: CommandReading,
+) -> Result<Merged, Error> {
     let (file, path) = match read_file(flags, env) {
         Err(Error::Read { .. }) if flags.config.is_none() => Default::default(),
         result => result?,
     };
-    merge(flags, env, file, &path)
+    merge(flags, env, reading, file, &path)
 }
 
 /// Builds an agent's configuration from a configuration file and an environment, without flags. `name` identifies the
@@ -84,7 +96,7 @@ pub fn resolve_json(file: Json, name: &Path, env: &Environment) -> Result<Config
     let file = config_file::from_json(&file).map_err(invalid)?;
 
     let flags = Flags::default();
-    check(&flags, &merge(&flags, env, file, name)?, env)
+    check(&flags, &merge(&flags, env, CommandReading::without_program(env), file, name)?, env)
 }
 
 /// Refuses a load that could write into its source directory, and limits parallel reads from directories.
@@ -165,7 +177,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             preload: program.preload,
             has_other_nodes: program.nodes.has_others || env.get(env_vars::OSSC_PEERS).is_some(),
             is_ray_node: program.nodes.is_ray_node,
-            variables: program.nodes.variables.clone(),
+            variables: program.variables.clone(),
         },
         load,
         command: settings.command.clone(),
@@ -189,7 +201,7 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
         // Only the command names the model.
         let typed = std::mem::replace(&mut config.command, copy.command(&folder));
         // Keep the command as the user typed it, because the engine may be able to read the URL itself. `copy.file` is
-        // set for llama.cpp, which cannot read a URL.
+        // set for an engine that cannot read a URL.
         config.run.command_with_url = if copy.file.is_none() { Some(typed) } else { None };
         // Unless `--include` selects the files, download the weights that this engine reads.
         if config.sources.iter().all(|source| source.include.is_empty()) {
@@ -310,7 +322,7 @@ fn load_spec(
     let mut sources: Vec<_> =
         std::iter::once(settings).chain(further).map(check_source).collect::<Result<_, _>>()?;
 
-    // llama.cpp is given one file of a split model, and opens the other files in the same folder. So load them all.
+    // The engine is given one file of a split model, and opens the other files in the same folder. So load them all.
     let names_file = program.local_copy.as_ref().is_some_and(|copy| copy.file.is_some());
     if names_file
         && let [source] = &mut sources[..]
@@ -514,7 +526,13 @@ fn secret_values(env: &Environment) -> SecretVariables {
 /// settings.
 pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     let (file, path) = read_file(flags, env).unwrap_or_default();
-    let merged = merge(&Flags { command: Vec::new(), ..flags.clone() }, env, file, &path);
+    let merged = merge(
+        &Flags { command: Vec::new(), ..flags.clone() },
+        env,
+        CommandReading::without_program(env),
+        file,
+        &path,
+    );
     let no_warm = merged.map_or(flags.no_warm, |merged| merged.settings.no_warm);
 
     if no_warm { None } else { Some(log(flags)) }
@@ -546,7 +564,7 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
         result => result?,
     };
 
-    let settings = merge(flags, &env, file, &path)?.settings;
+    let settings = merge(flags, &env, CommandReading::without_program(&env), file, &path)?.settings;
     if settings.from.is_empty() {
         let has_key = true;
         super::peers::resolve(&settings.peers, &env, &[], has_key, None)

@@ -78,10 +78,19 @@ pub(super) fn parse(text: &str) -> Result<SourceUrl, Error> {
     }
 }
 
+/// Checks that the text is the URL of a source.
+///
+/// # Errors
+/// If it is not. The error tells the user what to write instead.
+pub fn check(text: &str) -> Result<(), Error> {
+    parse(text).map(drop)
+}
+
 /// Returns the URL without its secrets, for use in messages.
 ///
 /// The password is hidden. The query is removed, because a query may contain a signature.
-pub(super) fn shown(text: &str) -> String {
+#[must_use]
+pub fn shown(text: &str) -> String {
     if has_login(text) {
         return escape_control(&ossc_origin::without_secrets(text));
     }
@@ -142,7 +151,8 @@ pub(super) fn is_hub_url(url: &str) -> bool {
 }
 
 /// Whether the text is the URL of any source other than a hub. A plain path is no URL.
-pub(super) fn is_store_url(text: &str) -> bool {
+#[must_use]
+pub fn is_store_url(text: &str) -> bool {
     text.contains("://") && ossc_origin::parse_url(text).is_some_and(|(kind, _)| kind.hub.is_none())
 }
 

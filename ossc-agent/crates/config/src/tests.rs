@@ -29,6 +29,24 @@ fn parse(words: &[&str]) -> Flags {
 }
 
 /// The defaults in the help texts, given as flags, change nothing.
+/// Stands in for the crate `engines`. The word `a/b` names a hub's model, which `--cache-dir` puts out of reach, and
+/// `-hf` shows an engine with a client of its own.
+pub(crate) fn reading(flags: &Flags, env: &Environment) -> crate::CommandReading {
+    let has = |word: &str| flags.command.contains(&word.into());
+    let mut reading = crate::CommandReading::without_program(env);
+    reading.program.has_own_client = has("-hf");
+
+    if has("--cache-dir") {
+        reading.models = Err(crate::NoModel { is_hub_model: true, ..Default::default() });
+    } else if has("a/b") {
+        let url = "hf://a/b".to_owned();
+        let weights = crate::Weights::Indexed;
+        reading.models =
+            Ok(vec![crate::NamedModel { argument: url.clone(), url, weights, local_copy: None }]);
+    }
+    reading
+}
+
 #[test]
 fn described_defaults_are_those_that_count() {
     let command = <Flags as clap::Args>::augment_args(clap::Command::new("x"));

@@ -45,11 +45,6 @@ pub(super) async fn exclude_unread(
         return Ok(());
     };
 
-    // `AllFormats` means every file, but only one of several GGUF models. The default id is that of the first source.
-    if *weights == Weights::AllFormats {
-        keep_one_quantization(listing, SourceId::default());
-    }
-
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     // Outside a hub's cache, no client can fetch a missing file later. So add the files that the engine might read.
     if spec.hub_cache.is_none() {

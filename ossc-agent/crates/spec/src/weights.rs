@@ -4,6 +4,8 @@
 //! the files that the program will read. The crate `hub-cache` applies the program's rule to the repository's files.
 
 /// Which weight files a program reads from a repository.
+///
+/// The `Debug` text of a value is hashed into the names of folders in the cache of URLs, so a variant keeps its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Weights {
     /// The program is not a known engine.
@@ -25,11 +27,6 @@ pub enum Weights {
         /// Whether the engine loads the repository's `mmproj` file, the projector of a multimodal model.
         has_projector: bool,
     },
-    /// Every file, but only one of several GGUF models.
-    ///
-    /// This rule is for a script that looks in the local cache before it asks the hub. Such a script takes a cached
-    /// repository to be whole, and would not download a missing file.
-    AllFormats,
     /// Every file of the repository.
     All,
     /// The engine's options choose the weights by a rule that ossc does not know.

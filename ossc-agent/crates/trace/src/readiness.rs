@@ -11,15 +11,14 @@
 //! [`engine`] recognizes the engines, [`health`] polls their health routes, and [`decision`] combines the evidence.
 
 mod decision;
-mod engine;
 mod health;
 
 use std::time::Duration;
 
 pub use self::decision::{Activity, Guess, State};
 use self::decision::{Decision, Port};
-use self::engine::Owner;
 use self::health::HealthCheck;
+use ossc_engines::PortOwner;
 
 /// The listening ports of a program, and the answers of their health routes.
 #[derive(Debug)]
@@ -43,11 +42,11 @@ impl Readiness {
     /// If the port serves the API of a known engine, a thread starts to poll the engine's health route. The thread ends
     /// when the route succeeds, or when `self` is dropped.
     pub fn record_listen(&mut self, pid: u32, number: u16, since: Duration) {
-        let owner = Owner::of_port(pid, number);
+        let owner = port_owner(pid, number);
         let check = match owner {
-            Owner::Api(engine) => HealthCheck::start(engine, pid, number, self.origin_ns),
+            PortOwner::Api(route) => HealthCheck::start(route, pid, number, self.origin_ns),
             // An engine's internal port has no health route, and the route of any other server is unknown.
-            Owner::Worker | Owner::Other => None,
+            PortOwner::Worker | PortOwner::Other => None,
         };
 
         // Replace any earlier entry for this port. A server may call listen(2) again, or may be restarted.
@@ -72,4 +71,16 @@ impl Readiness {
     pub fn port(&self) -> Option<u16> {
         self.decision.port
     }
+}
+
+/// Finds out who owns a port on which the process `pid` listens.
+fn port_owner(pid: u32, port: u16) -> PortOwner {
+    let lineage = std::iter::successors(Some(pid), |pid| ossc_sys::procfs::parent_pid(*pid).ok());
+    PortOwner::of(port, lineage.map(command_line))
+}
+
+/// Returns the command line of a process, which is empty if the process has exited.
+fn command_line(pid: u32) -> Vec<String> {
+    let bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect()
 }

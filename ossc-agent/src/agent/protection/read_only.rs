@@ -3,13 +3,11 @@
 //! The agent blocks a program's reads with fanotify until the bytes have arrived. Before Linux 6.14, and on some file
 //! systems, fanotify cannot block mmap(2). The agent then has to block open(2) until the whole file is complete.
 //!
-//! A program that is known not to map the file may open it at once. So far, the only such program is vLLM's server
-//! process. If the program maps the file after all, an eBPF program refuses the mapping (module `lock`), and the
-//! program fails. The wrong guess is logged and recorded in the agent's state directory, so that later opens by that
-//! program wait.
+//! A program that is known not to map the file may open it at once. The crate `engines` knows these programs. If the
+//! program maps the file after all, an eBPF program refuses the mapping (module `lock`), and the program fails. The wrong
+//! guess is logged and recorded in the agent's state directory, so that later opens by that program wait.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -19,16 +17,6 @@ use ossc_base::lock;
 
 /// File in the state directory with the names of programs that mapped a file, one per line.
 const MAPPING_PROGRAMS: &str = "mapping-programs";
-/// The Python module by which vLLM's server process is recognized.
-///
-/// The server process only reads the headers of the safetensors files, to find data types and layers
-/// (`parse_safetensors_file_metadata`, vllm/transformers_utils/utils.py). Its child processes map the weights. They are
-/// not mistaken for the server, because they change their command lines to `VLLM::EngineCore` or `VLLM::Worker`.
-const VLLM_MODULE: &str = "vllm.entrypoints.openai.api_server";
-/// The title that vLLM's server process may show in place of its command line.
-const VLLM_TITLE: &str = "VLLM::APIServer";
-/// The extension of the files that vLLM's server process reads without mapping them.
-const VLLM_FILE_EXTENSION: &str = "safetensors";
 
 /// The programs that are known to read certain files without mapping them.
 #[derive(Debug)]
@@ -53,9 +41,7 @@ impl ReadOnlyPrograms {
     /// the file.
     pub(super) fn name_of_reader(&self, pid: u32, file: &Path) -> Option<String> {
         let words = command_line(pid);
-        let only_reads = file.extension().is_some_and(|extension| extension == VLLM_FILE_EXTENSION)
-            && is_vllm_server(&words);
-        if !only_reads {
+        if !ossc_engines::reads_only_header(&words, file) {
             return None;
         }
 
@@ -88,41 +74,9 @@ impl ReadOnlyPrograms {
     }
 }
 
-/// Whether a command line is that of vLLM's server process.
-fn is_vllm_server(words: &[OsString]) -> bool {
-    let starts_server = |(index, word): (usize, &OsString)| {
-        let is_followed_by = |text: &str| words.get(index + 1).is_some_and(|next| next == text);
-        let is_vllm = Path::new(word).file_name().is_some_and(|name| name == "vllm");
-        (is_vllm && is_followed_by("serve")) || (word == "-m" && is_followed_by(VLLM_MODULE))
-    };
-    let has_title = words.first().is_some_and(|title| title.to_string_lossy().starts_with(VLLM_TITLE));
-
-    // Search all words, because the program's name may follow an interpreter and its options.
-    has_title || words.iter().enumerate().any(starts_server)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_server_process_of_vllm_is_known_to_read() {
-        for (line, is_server) in [
-            ("/usr/bin/python3 /usr/local/bin/vllm serve /models/q --port 1", true),
-            ("vllm serve /models/q", true),
-            ("python3 -u -m vllm.entrypoints.openai.api_server --model /models/q", true),
-            ("VLLM::APIServer_0", true),
-            ("VLLM::EngineCore", false),
-            ("VLLM::Worker_TP0", false),
-            ("/usr/bin/python3 /usr/local/bin/vllm bench latency", false),
-            ("/usr/bin/python3 -c from multiprocessing.spawn import spawn_main", false),
-            ("python3 serve.py", false),
-            ("", false),
-        ] {
-            let words: Vec<OsString> = line.split(' ').map(Into::into).collect();
-            assert_eq!(is_vllm_server(&words), is_server, "{line}");
-        }
-    }
 
     #[test]
     fn a_wrong_guess_is_not_made_again() {

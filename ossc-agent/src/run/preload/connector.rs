@@ -155,7 +155,7 @@ impl Settings {
 
         let flags =
             Flags { subcommand: Subcommand::Run, command: self.command.clone(), config, ..Flags::default() };
-        ossc_config::resolve(&flags, &environment)
+        ossc_engines::resolve(&flags, &environment)
     }
 }
 

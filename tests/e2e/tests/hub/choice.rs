@@ -107,12 +107,10 @@ fn weights_of_diffusers_with_variants_are_left_to_the_client() -> anyhow::Result
 fn an_offline_program_gets_the_files_that_it_cannot_fetch() -> anyhow::Result<()> {
     let read = format!("config.json README.md pooling/config.json voices.npy {SHARDS}");
     let site = Site::new(Dialect::HuggingFace, "org/name", &format!("{read} pytorch_model.bin"))?;
-    fs::write(site.disk.path().join("start.sh"), "export HF_HUB_OFFLINE=1\nexec ./script\n")?;
     for command in [
         "env HF_HUB_OFFLINE=1 ./script",
         "env TRANSFORMERS_OFFLINE=true ./vllm serve org/name",
         "sh -c HF_HUB_OFFLINE=1;./script",
-        "sh start.sh",
     ] {
         expect_files(&site.agent(command)?.option("--from", "hf://org/name"), &read).context(command)?;
     }

@@ -1,5 +1,6 @@
 //! Tests of what a cache offers without the hub after `run` and `download`.
 
+use std::ffi::OsString;
 use std::fs;
 
 use anyhow::{Context, ensure};
@@ -32,6 +33,11 @@ fn machine() -> anyhow::Result<Machine> {
     let machine = Machine::with_hub(&[UNREAD])?;
     machine.put(".gitattributes", "*.bin filter=lfs");
     Ok(machine)
+}
+
+/// A command that tells `run` that the program works offline.
+fn offline(program: impl IntoIterator<Item = impl Into<OsString>>) -> Vec<OsString> {
+    ["env".into(), "HF_HUB_OFFLINE=1".into()].into_iter().chain(program.into_iter().map(Into::into)).collect()
 }
 
 #[test]
@@ -119,7 +125,7 @@ fn an_offline_job_keeps_the_cached_commit_if_that_is_complete_slow() -> anyhow::
         let machine = machine()?;
         machine.install("job.sh", "#!/bin/sh\nexport HF_HUB_OFFLINE=1\nexec vllm serve org/name\n")?;
         let start = if is_root { machine.run_with_agent() } else { machine.run() };
-        let start = start.option("--from", machine.site.origin().path()).command(["job.sh"]);
+        let start = start.option("--from", machine.site.origin().path()).command(offline(["job.sh"]));
         let is_filled =
             if fill == "run" { start.run()?.status } else { machine.alone(&["sh", "-c", fill])?.status };
         ensure!(is_filled.success(), "{fill} has failed");
@@ -161,22 +167,41 @@ fn an_offline_job_without_weights_keeps_its_commit_slow() -> anyhow::Result<()> 
     ensure!(machine.alone(&["hf", "download", "org/name", "config.json"])?.status.success(), "no snapshot");
     machine.put("config.json", "newer");
     let read = "cd ~/.cache/huggingface/hub/models--*; cat snapshots/$(cat refs/main)/config.json";
-    let ended =
-        machine.run().option("--from", machine.site.origin().path()).command(["sh", "-c", read]).run()?;
+    let ended = machine
+        .run()
+        .option("--from", machine.site.origin().path())
+        .command(offline(["sh", "-c", read]))
+        .run()?;
     ensure!(ended.output.contains("llama"), "{}", ended.output);
     ended.expect_event("cached_version_kept", &["ossc-agent download"])
 }
 
 #[test]
-fn an_offline_script_of_the_path_gets_a_file_outside_the_choice() -> anyhow::Result<()> {
+fn an_offline_script_gets_a_file_outside_the_choice() -> anyhow::Result<()> {
     let machine = machine()?;
     machine.put("voices/a.txt", "voice");
     let read = "cat ~/.cache/huggingface/hub/models--*/snapshots/*/voices/a.txt";
-    machine.install("entrypoint.sh", &format!("#!/bin/sh\nexport HF_HUB_OFFLINE=1\n{read}\n"))?;
-    let ended =
-        machine.run().option("--from", machine.site.origin().path()).command(["entrypoint.sh"]).run()?;
+    machine.install("entrypoint.sh", &format!("#!/bin/sh\n{read}\n"))?;
+    let ended = machine
+        .run()
+        .option("--from", machine.site.origin().path())
+        .command(offline(["entrypoint.sh"]))
+        .run()?;
     ensure!(ended.output.trim() == "voice", "{}", ended.log_text());
     Ok(())
+}
+
+#[test]
+fn the_text_of_a_script_does_not_change_what_is_loaded() -> anyhow::Result<()> {
+    let machine = machine()?;
+    machine.put("voices/a.txt", "voice");
+    let script = "#!/bin/sh\nexport HF_HUB_OFFLINE=1\n: local_files_only=True models--org--name\n";
+    machine.install("entrypoint.sh", script)?;
+
+    let start = machine.run().option("--from", machine.site.origin().path());
+    let ended = start.command(["entrypoint.sh"]).run()?;
+    machine.wait_until_idle()?;
+    ended.expect_event("unread_files_skipped", &["--include"])
 }
 
 #[test]
@@ -208,7 +233,7 @@ fn root_serves_a_program_that_reads_only_local_files() -> anyhow::Result<()> {
         SHARDS[1]
     );
     let start = machine.run_with_agent().option("--from", machine.site.origin().path());
-    let ended = start.command([python, "-c".into(), read.into()]).run()?;
+    let ended = start.command(offline([python, "-c".into(), read.into()])).run()?;
     ensure!(ended.output.trim() == WEIGHT_BYTES.to_string(), "{}", ended.log_text());
     Ok(())
 }
@@ -223,7 +248,7 @@ fn a_script_that_skips_its_download_if_the_folder_exists_finds_the_model_slow() 
     machine.install("job.sh", &script)?;
     let (go, start) =
         (machine.home().join("go"), machine.run().option("--from", machine.site.origin().path()));
-    let running = start.env("WAIT_FOR", &go).command(["job.sh"]).spawn()?;
+    let running = start.option("--include", "*").env("WAIT_FOR", &go).command(offline(["job.sh"])).spawn()?;
     let waited = wait_for_end_of_load(&running);
     fs::write(go, "")?;
     let ended = running.wait()?;

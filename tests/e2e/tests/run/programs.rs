@@ -83,16 +83,13 @@ fn a_cache_that_sglang_takes_as_it_is_gets_no_further_weights_slow() -> anyhow::
 #[test]
 fn a_program_that_tries_the_cache_first_finds_no_part_of_the_model_slow() -> anyhow::Result<()> {
     let names = ["model.onnx", "model_fp16.onnx"];
-    // `run` searches a script for `local_files_only`, but no program of the PATH.
-    for (has_gate, is_script) in [(false, false), (true, false), (false, true), (true, true)] {
+    for has_gate in [false, true] {
         let machine = Machine::with_weights(&[&names[..], &["model.safetensors"]].concat())?;
         machine.put("config.json", "{}");
-        let script = machine.site.scratch_dir().join("cache-first").display().to_string();
-        let program = if is_script { &script } else { "cache-first" };
         let go = machine.site.scratch_dir().join("go");
         let start = if has_gate { machine.run_with_agent().arg(WITH_GATE) } else { machine.run() };
         let start = start.option("--from", machine.site.origin().path()).env("WAIT_FOR", &go);
-        let running = start.command([program]).spawn()?;
+        let running = start.command(["cache-first"]).spawn()?;
         wait_for_end_of_load(&running)?;
         fs::write(&go, "")?;
         expect_files(

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::reading;
 use crate::{Config, Environment, Error, Flags, Subcommand, config_file, merge, resolve};
 
 const EXAMPLE: &str = include_str!("../../../../../packaging/examples/config.json");
@@ -17,7 +18,13 @@ fn resolved(file: &str, is_run: bool, command: &str, from: &str) -> Result<Confi
         ..Flags::default()
     };
     let env = Environment::from([("HOME", "/home/u"), ("OSSC_FROM", from), ("OSS_ENDPOINT", "http://oss")]);
-    let merged = merge::merge(&flags, &env, config_file::parse(file).unwrap(), Path::new("config.json"))?;
+    let merged = merge::merge(
+        &flags,
+        &env,
+        reading(&flags, &env),
+        config_file::parse(file).unwrap(),
+        Path::new("config.json"),
+    )?;
     resolve::check(&flags, &merged, &env)
 }
 
@@ -38,7 +45,8 @@ fn run_retries_soon_for_a_hub_unless_a_setting_says_otherwise() {
     let retries = |subcommand, request_tries, retry_pause_sec| {
         let command = ["vllm", "serve", "a/b"].map(Into::into).into();
         let flags = Flags { subcommand, command, request_tries, retry_pause_sec, ..Flags::default() };
-        let fetch = resolve::resolve(&flags, &Environment::from([("HOME", "/home/u")])).unwrap().load.fetch;
+        let env = Environment::from([("HOME", "/home/u")]);
+        let fetch = resolve::resolve_for(&flags, &env, reading(&flags, &env)).unwrap().load.fetch;
         (fetch.tries.get(), fetch.retry_pause.as_secs())
     };
     assert_eq!(retries(Subcommand::Service, None, None), (8, 30));
@@ -67,7 +75,11 @@ fn a_download_of_another_model_leaves_the_service_its_port() {
         let flags = Flags { from: vec![url.to_owned()], ..flags };
         let env = Environment::from([("HOME", "/home/u")]);
         let file = config_file::parse(OF_SERVICE).unwrap();
-        merge::merge(&flags, &env, file, Path::new("config.json")).unwrap().settings.http.is_some()
+        merge::merge(&flags, &env, reading(&flags, &env), file, Path::new("config.json"))
+            .unwrap()
+            .settings
+            .http
+            .is_some()
     };
     let download = Flags { subcommand: Subcommand::Download, ..Flags::default() };
     let run = Flags { subcommand: Subcommand::Run, ..Flags::default() };
@@ -82,6 +94,7 @@ fn a_download_of_another_model_leaves_the_service_its_port() {
     // The agent of `run` takes the port.
     let flags = Flags { from: vec!["s3://node/y/".to_owned()], ..run };
     let file = config_file::parse(OF_SERVICE).unwrap();
-    let merged = merge::merge(&flags, &Environment::default(), file, Path::new("config.json")).unwrap();
+    let env = Environment::default();
+    let merged = merge::merge(&flags, &env, reading(&flags, &env), file, Path::new("config.json")).unwrap();
     assert!(merged.service_http.is_some());
 }

@@ -73,7 +73,7 @@ impl<'a, R: Reader> Repository<'a, R> {
         let is_pipeline = self.has(PIPELINE_INDEX);
 
         let weight_files = match selection {
-            Weights::All | Weights::AllFormats => names.into_iter().map(str::to_owned).collect(),
+            Weights::All => names.into_iter().map(str::to_owned).collect(),
             Weights::Gguf { tag, has_projector } => {
                 return Ok(self.gguf_files(&names, tag.as_deref(), *has_projector));
             }

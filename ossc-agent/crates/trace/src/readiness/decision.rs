@@ -8,8 +8,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::engine::Owner;
 use super::health::Health;
+use ossc_engines::PortOwner;
 
 /// The port numbers that people choose for a server, called "chosen" ports here.
 ///
@@ -85,12 +85,12 @@ pub(super) struct Port {
     pub(super) number: u16,
     since: Duration,
     /// The kind of process that listens on the port.
-    owner: Owner,
+    owner: PortOwner,
     pub(super) health: Health,
 }
 
 impl Port {
-    pub(super) fn new(number: u16, since: Duration, owner: Owner) -> Self {
+    pub(super) fn new(number: u16, since: Duration, owner: PortOwner) -> Self {
         Self { number, since, owner, health: Health::Unknown }
     }
 
@@ -100,7 +100,7 @@ impl Port {
 
     /// Whether clients might connect to this port. The ports of an engine's worker processes are internal.
     fn may_serve(&self) -> bool {
-        self.owner != Owner::Worker && self.health != Health::Closed
+        self.owner != PortOwner::Worker && self.health != Health::Closed
     }
 }
 
@@ -167,7 +167,7 @@ impl Decision {
 /// children that load the models listen on other ports.
 fn server_port(ports: &[Port]) -> Option<&Port> {
     let candidates = || ports.iter().filter(|port| port.may_serve());
-    let is_api = |port: &Port| matches!(port.owner, Owner::Api(_));
+    let is_api = |port: &Port| matches!(port.owner, PortOwner::Api(_));
 
     candidates()
         .find(|port| port.is_chosen() && is_api(port))
@@ -181,11 +181,11 @@ fn server_port(ports: &[Port]) -> Option<&Port> {
 /// Some engines report success even without a model. Their routes count only once weights have been accessed.
 fn confirmation(ports: &[Port], activity: &Activity) -> Option<(Duration, &'static str)> {
     let confirm = |port: &Port| {
-        let (Owner::Api(engine), Health::Ready(at)) = (port.owner, port.health) else { return None };
-        if engine.runs_without_model && activity.weights_at.is_none() {
+        let (PortOwner::Api(route), Health::Ready(at)) = (port.owner, port.health) else { return None };
+        if route.runs_without_model && activity.weights_at.is_none() {
             return None;
         }
-        Some((at, engine.route))
+        Some((at, route.path))
     };
     ports.iter().filter_map(confirm).max()
 }
@@ -226,7 +226,6 @@ fn idle_time(activity: &Activity) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use super::super::engine::{LLAMA_SERVER, VLLM};
     use super::*;
 
     /// Plays a start, and returns the second of each change of the state.
@@ -264,14 +263,17 @@ mod tests {
 
     fn apply(letter: char, ports: &mut Vec<Port>, activity: &mut Activity) {
         let now = activity.now;
-        let api = |engine| Port { health: Health::Pending, ..Port::new(8080, now, Owner::Api(engine)) };
+        let api = |command: &str| {
+            let words = command.split(' ').map(str::to_owned).collect();
+            Port { health: Health::Pending, ..Port::new(8080, now, PortOwner::of(8080, [words].into_iter())) }
+        };
         match letter {
             'w' => activity.weights_at = Some(now),
-            's' => ports.push(Port::new(8000, now, Owner::Other)),
-            'n' => ports.push(Port::new(40_000, now, Owner::Other)),
-            'g' => ports.push(Port::new(29_500, now, Owner::Worker)),
-            'v' => ports.push(api(&VLLM)),
-            'l' => ports.push(api(&LLAMA_SERVER)),
+            's' => ports.push(Port::new(8000, now, PortOwner::Other)),
+            'n' => ports.push(Port::new(40_000, now, PortOwner::Other)),
+            'g' => ports.push(Port::new(29_500, now, PortOwner::Worker)),
+            'v' => ports.push(api("vllm serve --port 8080")),
+            'l' => ports.push(api("llama-server")),
             'y' => ports.last_mut().unwrap().health = Health::Ready(now),
             'd' => ports.last_mut().unwrap().health = Health::Starting,
             'c' => ports.last_mut().unwrap().health = Health::Closed,

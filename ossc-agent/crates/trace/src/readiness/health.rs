@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, setns};
 
-use super::engine::{Engine, WhileStarting};
 use ossc_base::lock;
+use ossc_engines::{HealthRoute, WhileStarting};
 use ossc_sys::listeners::tcp_listeners;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::procfs;
@@ -51,8 +51,8 @@ impl HealthCheck {
     /// Starts a thread that polls the route. [`Health::Ready`] will count from the `CLOCK_MONOTONIC` time `origin_ns`.
     ///
     /// Returns `None` if /proc does not show that the process listens on this port, or if the thread cannot be started.
-    pub(super) fn start(engine: &'static Engine, pid: u32, port: u16, origin_ns: u64) -> Option<Self> {
-        let poller = Poller { engine, pid, address: listening_address(pid, port)?, origin_ns };
+    pub(super) fn start(route: &'static HealthRoute, pid: u32, port: u16, origin_ns: u64) -> Option<Self> {
+        let poller = Poller { route, pid, address: listening_address(pid, port)?, origin_ns };
 
         let health = Arc::new(Mutex::new(Health::Pending));
         let result = Arc::downgrade(&health);
@@ -66,7 +66,7 @@ impl HealthCheck {
 }
 
 struct Poller {
-    engine: &'static Engine,
+    route: &'static HealthRoute,
     pid: u32,
     address: SocketAddr,
     /// The `CLOCK_MONOTONIC` time from which [`Health::Ready`] counts.
@@ -103,7 +103,7 @@ impl Poller {
             Err(_) => String::new(),
         };
 
-        match is_ready(self.engine.while_starting, &response) {
+        match is_ready(self.route.while_starting, &response) {
             Some(true) => Health::Ready(Duration::from_nanos(monotonic_ns().saturating_sub(self.origin_ns))),
             Some(false) => Health::Starting,
             // The route gave a valid answer before, but not this time. The engine is probably too busy to answer, or is
@@ -120,7 +120,7 @@ impl Poller {
         // With HTTP/1.0, the body is not chunked, and the server closes the connection after it.
         let request = format!(
             "GET {} HTTP/1.0\r\nHost: {}\r\nUser-Agent: ossc-agent\r\nConnection: close\r\n\r\n",
-            self.engine.route, self.address
+            self.route.path, self.address
         );
         stream.write_all(request.as_bytes())?;
 

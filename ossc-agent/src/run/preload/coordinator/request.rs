@@ -125,7 +125,7 @@ impl Request {
     /// read its weights through the C library, so that ossc's library can make those reads wait (`Preload::Headers`).
     /// The process must also belong to this user, because other users cannot open an incomplete file.
     pub(super) fn ready(&self) -> u8 {
-        let is_lazy = self.is_from_own_user() && Preload::from_command(&self.command) == Preload::Headers;
+        let is_lazy = self.is_from_own_user() && ossc_engines::preload_of(&self.command) == Preload::Headers;
         if is_lazy { tree::READY_FOR_LAZY_OPEN } else { tree::READY }
     }
 }

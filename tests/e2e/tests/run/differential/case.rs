@@ -163,7 +163,7 @@ impl Program {
             Self::Llama(row) => vec!["llama-cli", "-hf", row.argument],
             Self::Diffusers => vec!["vllm", "pipeline", REPOSITORY],
             Self::OneShard => vec!["vllm", "shard", REPOSITORY],
-            Self::OfflineJob => vec!["job.sh"],
+            Self::OfflineJob => vec!["env", "HF_HUB_OFFLINE=1", "job.sh"],
             Self::CacheFirst => vec!["cache-first"],
             Self::StartScript => vec!["start"],
             Self::Real(Engine::Transformers) => vec!["application"],

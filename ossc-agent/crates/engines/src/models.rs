@@ -12,36 +12,15 @@ use std::path::Path;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::apptainer::{Apptainer, Isolation};
-use super::copies::NamedModel;
-use super::gguf_url::GgufUrl;
 use super::local_copy::SERVED_NAME;
 use super::start::{Start, names_cache};
-use crate::source_url;
 use ossc_base::text::escape_control;
+use ossc_config::{GgufUrl, NamedModel, NoModel, source_url};
 use ossc_spec::Weights;
 use ossc_sys::file::FileSystem;
 
 /// The characters of a path that are percent-encoded in a `file://` URL.
 const ESCAPED_IN_URL: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
-
-/// Why the user's command has no model that ossc can load.
-#[derive(Debug, Default)]
-pub(crate) struct NoModel {
-    pub(crate) reason: String,
-    /// True if the command names a model on a hub, but the engine would not read that model from the hub's cache.
-    pub(crate) is_hub_model: bool,
-    /// Whether the command names a model that only the engine itself can read. No option of ossc would help then, so
-    /// the error gives no advice.
-    pub(crate) is_final: bool,
-    /// What the user can do, if the general advice does not fit.
-    pub(crate) advice: Option<String>,
-}
-
-impl NoModel {
-    pub(super) fn because(reason: String) -> Self {
-        Self { reason, ..Self::default() }
-    }
-}
 
 impl Start<'_> {
     /// The models that the command names, the main model first.
@@ -61,7 +40,8 @@ impl Start<'_> {
         // If the name is an object store URL and the engine accepts such URLs, ossc copies the model to a local folder.
         // Any other name is treated as the name of a model on a hub.
         let main = if source_url::is_store_url(named) && !engine.served_urls.is_empty() {
-            let left_to_engine = |reason| NoModel { is_final: self.is_run, ..NoModel::because(reason) };
+            let left_to_engine =
+                |reason| NoModel { is_final: self.subcommand.is_run(), ..NoModel::because(reason) };
             self.copied_folder(named).map_err(left_to_engine)?
         } else {
             self.model(named, &argument, engine.revision)?
@@ -186,7 +166,7 @@ impl Start<'_> {
         let scheme = if is_modelscope { "ms" } else { "hf" };
         let revision = self.setting(revision).map(|(_, revision)| format!("@{revision}"));
         let url = format!("{scheme}://{name}{}", revision.unwrap_or_default());
-        if source_url::parse(&url).is_err() {
+        if source_url::check(&url).is_err() {
             return Err(not_cached("--revision names no branch, tag or commit"));
         }
 
@@ -208,6 +188,6 @@ impl Start<'_> {
     fn is_cache_outside_of_container(&self) -> bool {
         let Some(call) = Apptainer::find(self.wrappers, &self.env) else { return false };
         let is_home_hidden = call.isolation == Isolation::Home && !call.has_mounts;
-        self.is_run && is_home_hidden && !names_cache(&self.env)
+        self.subcommand.is_run() && is_home_hidden && !names_cache(&self.env)
     }
 }

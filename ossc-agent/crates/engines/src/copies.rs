@@ -4,31 +4,17 @@
 //! local folder, and a [`LocalCopy`] puts that folder into the command in place of the URL. Some commands would break
 //! with a folder. Each error in this module says why such a command has to keep its URL.
 
-use super::engines::ValueSyntax;
-use super::gguf_url::GgufUrl;
-use super::local_copy::LocalCopy;
+use super::engine::ValueSyntax;
+use super::local_copy;
 use super::start::Start;
 use super::url_options::Mention;
-use crate::{UrlCache, source_url};
+use ossc_config::{GgufUrl, LocalCopy, NamedModel, UrlCache, source_url};
 use ossc_spec::Weights;
-
-/// A model that the command line of the user's program (the PROGRAM of `run`) names.
-pub(crate) struct NamedModel {
-    /// The URL of the model, in the form that `--from` takes.
-    pub(crate) url: String,
-    /// The words of the command that name the model, for the log.
-    pub(crate) argument: String,
-    /// The rule by which the engine chooses among the model's weight files.
-    pub(crate) weights: Weights,
-    /// How to point the command to a local folder. `None` unless the command names the model by an object store URL.
-    pub(crate) local_copy: Option<LocalCopy>,
-}
 
 impl Start<'_> {
     /// Returns the model in the folder that a URL names.
     pub(super) fn copied_folder(&self, url: &str) -> Result<NamedModel, String> {
         let Self { program, engine, arguments, .. } = self;
-        // A draft model is a small second model for speculative decoding.
         let has_draft_url = self.setting(engine.draft).is_some_and(|(_, draft)| draft.contains("://"));
         let format = arguments.value("--load-format");
 
@@ -56,7 +42,7 @@ impl Start<'_> {
         // A hub's model name may end in `:TAG`, but a URL has no such tag.
         let tag = None;
         let weights = (engine.weights)(arguments, tag);
-        Ok(self.copy(url, weights, LocalCopy::of_folder(self, url)))
+        Ok(self.copy(url, weights, local_copy::of_folder(self, url)))
     }
 
     /// Returns the model in the GGUF file that a URL names.
@@ -66,13 +52,12 @@ impl Start<'_> {
 
         let file = GgufUrl::parse(url)
             .ok_or_else(|| format!("{} does not name a .gguf file", source_url::shown(url)))?;
-        Ok(self.copy(url, Weights::All, LocalCopy::of_file(self, mention, file)))
+        Ok(self.copy(url, Weights::All, local_copy::of_file(self, mention, file)))
     }
 
     /// Returns the models that the command names by URL besides its main model.
     ///
-    /// Such a *companion* is an image encoder (a projector), a draft model or an adapter. A companion that cannot be
-    /// copied is left out, and keeps its URL.
+    /// A companion that cannot be copied is left out, and keeps its URL.
     pub(super) fn companions(&self) -> Vec<NamedModel> {
         let mut companions = Vec::new();
         for option in self.engine.companions {
@@ -91,15 +76,15 @@ impl Start<'_> {
         let (file, weights) = match syntax {
             ValueSyntax::File | ValueSyntax::FileList => (Some(GgufUrl::parse(url)?), Weights::All),
             // An adapter is a folder. Choose its files as for a model whose engine is unknown.
-            ValueSyntax::Adapters { .. } => (None, UrlCache::WEIGHTS),
+            ValueSyntax::Adapters { .. } | ValueSyntax::AdapterFolders => (None, UrlCache::WEIGHTS),
         };
-        Some(self.copy(url, weights, LocalCopy::of_companion(self, mention, file)))
+        Some(self.copy(url, weights, local_copy::of_companion(self, mention, file)))
     }
 
     /// Fails if the engine would not read a local copy of the URL.
     fn check_copy(&self, url: &str) -> Result<(), String> {
         // Only `run` starts the engine, so no other subcommand can rewrite the engine's command.
-        if !self.is_run {
+        if !self.subcommand.is_run() {
             return Err("only `ossc-agent run` takes a URL from the command".to_owned());
         }
         if self.has_ray_workers() {
@@ -114,7 +99,7 @@ impl Start<'_> {
             return Err(reason);
         }
 
-        source_url::parse(url).map(drop).map_err(|error| error.to_string())
+        source_url::check(url).map_err(|error| error.to_string())
     }
 
     /// Describes a model that is to be copied from `url`.

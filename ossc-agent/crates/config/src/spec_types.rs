@@ -15,7 +15,6 @@ pub(super) enum WeightsForm {
     Indexed,
     AllSafetensors,
     Gguf { tag: Option<String>, has_projector: bool },
-    AllFormats,
     All,
     Other,
 }

@@ -1,8 +1,13 @@
 //! Tests of the command lines of engines.
 
+mod settings;
+
 use std::path::Path;
 
-use super::*;
+use crate::arguments::{Arguments, Syntax};
+use crate::read;
+use crate::table::ENGINES;
+use ossc_config::{Environment, Flags, NamedModel, NoModel, Program, Subcommand, Weights};
 
 /// A part of the line in backticks is one word.
 fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, NoModel>) {
@@ -10,8 +15,9 @@ fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, 
         if at % 2 == 1 { vec![part.into()] } else { part.split_whitespace().map(Into::into).collect() }
     };
     let command = line.split('`').enumerate().flat_map(words).collect();
-    let flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
-    find(&flags, &env.iter().copied().collect())
+    let flags = Flags { command, subcommand: Subcommand::Run, ..Flags::default() };
+    let reading = read(&flags, &env.iter().copied().collect());
+    (reading.program, reading.models)
 }
 
 fn url(line: &str, env: &[(&str, &str)]) -> String {
@@ -59,7 +65,21 @@ fn known_arguments_of_engines_name_the_model() {
         ("vllm preload --model a/b --tensor-parallel-size 4", "hf://a/b"),
         ("python -m vllm.entrypoints.cli.main serve a/b", "hf://a/b"),
         ("python -m vllm.entrypoints.openai.run_batch --model a/b", "hf://a/b"),
+        ("python -m vllm.entrypoints.launchers.api_server.entry --model a/b", "hf://a/b"),
+        ("python -m vllm.entrypoints.grpc_server --model a/b", "hf://a/b"),
+        ("vllm bench mm-processor --model a/b", "hf://a/b"),
+        ("vllm serve -ep a/b", "hf://a/b"),
+        ("vllm serve --skip-mm-profiling a/b", "hf://a/b"),
         ("python -m dynamo.vllm --model a/b", "hf://a/b"),
+        ("python -m dynamo.sglang --model-path a/b", "hf://a/b"),
+        ("llama-completion -hf a/b", "hf://a/b"),
+        ("llama perplexity -hf a/b", "hf://a/b"),
+        ("llama download -hf a/b", "hf://a/b"),
+        ("transformers serve --compile a/b", "hf://a/b"),
+        ("transformers serve --force-model a/b", "hf://a/b"),
+        ("trtllm-serve embeddings a/b", "hf://a/b"),
+        ("trtllm-serve mm_embedding_serve a/b", "hf://a/b"),
+        ("lmdeploy chat a/b", "hf://a/b"),
         ("vllm serve a/b --download_dir=/models", "hf://a/b"),
         ("sglang serve a/b --tp 2", "hf://a/b"),
         ("sglang serve --model-path a/b --lora-paths c d", "hf://a/b"),
@@ -97,6 +117,10 @@ fn a_draft_model_follows_the_main_one() {
             "sglang serve --model a/b --speculative-draft-model-path c/d --speculative-draft-model-revision v2",
             "hf://a/b hf://c/d@v2",
         ),
+        (
+            "lmdeploy serve api_server a/b --speculative-draft-model c/d --revision v1",
+            "hf://a/b@v1 hf://c/d@v1",
+        ),
         ("llama-server -hf a/b:Q8_0 -hfd c/d:Q4_0 --lora x.gguf", "hf://a/b hf://c/d"),
     ] {
         assert_eq!(url(line, &[]), wanted, "{line}");
@@ -110,8 +134,7 @@ fn a_draft_model_follows_the_main_one() {
 fn each_model_of_run_has_its_own_configuration() {
     let resolve = |from: &str, line: &str, model_index, model_dir: &str| {
         let (from, command) = (vec![from.to_owned()], line.split(' ').map(Into::into).collect());
-        let flags =
-            Flags { from, command, model_index, subcommand: crate::Subcommand::Run, ..Flags::default() };
+        let flags = Flags { from, command, model_index, subcommand: Subcommand::Run, ..Flags::default() };
         crate::resolve(&flags, &[("HOME", "/h"), ("MODEL_DIR", model_dir)].into_iter().collect())
     };
     for (from, line) in [("hf://a/b hf://c/d", "python x.py"), ("", "vllm serve a/b --spec-model c/d")] {
@@ -152,6 +175,44 @@ fn the_config_file_of_an_engine_has_arguments() {
 }
 
 #[test]
+fn the_config_file_of_tensorrt_llm_names_its_draft_model() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (option, key) in
+        [("--config", "speculative_model"), ("--extra_llm_api_options", "speculative_model_dir")]
+    {
+        std::fs::write(&file, format!("speculative_config:\n  max_draft_len: 3\n  {key}: c/d\n")).unwrap();
+        assert_eq!(
+            url(&format!("trtllm-serve a/b {option} {}", file.path().display()), &[]),
+            "hf://a/b hf://c/d"
+        );
+    }
+}
+
+#[test]
+fn no_row_hides_another() {
+    for engine in ENGINES {
+        for (program, subcommand) in
+            engine.programs.iter().flat_map(|program| engine.subcommands.iter().map(move |it| (program, it)))
+        {
+            let words: Vec<_> =
+                format!("{program} {subcommand}").split_whitespace().map(str::to_owned).collect();
+            let first_match = ENGINES.iter().find(|row| row.strip(&words).is_some()).unwrap();
+            assert!(std::ptr::eq(first_match, engine), "{words:?}");
+        }
+    }
+}
+
+#[test]
+fn vllm_waits_for_its_engines_unless_the_user_has_set_a_limit() {
+    let count = |line, variable| parse(line, &[(variable, "5")]).0.variables.len();
+    for line in ["vllm serve /m", "vllm serve /m --api-server-count 2", "vllm serve /m -dp 2"] {
+        assert_eq!(count(line, "A"), 1, "{line}");
+    }
+    assert_eq!(count("vllm serve /m --data-parallel-size 2", "VLLM_ENGINE_READY_TIMEOUT_S"), 0);
+    assert_eq!(count("sglang serve /m -dp 2", "A"), 0);
+}
+
+#[test]
 fn lists_switches_and_nested_keys_of_the_config_file_are_options() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "served_model_name:\n- qwen\n- other\nheadless: true\nuse-ray: false\nenforce-eager: no\n\
@@ -159,7 +220,7 @@ fn lists_switches_and_nested_keys_of_the_config_file_are_options() {
     std::fs::write(&file, text).unwrap();
 
     let arguments =
-        super::arguments::Arguments::with_config_file(&[format!("--config={}", file.path().display())]);
+        Arguments::with_config_file(&[format!("--config={}", file.path().display())], &Syntax::USUAL);
     assert_eq!(arguments.value("--served-model-name"), Some("qwen"));
     assert_eq!(arguments.value("--speculative-config.model"), Some("c/d"));
     assert!(arguments.has("--headless") && !arguments.has("--use-ray") && !arguments.has("--enforce-eager"));
@@ -204,6 +265,9 @@ fn a_command_without_a_model_has_a_reason() {
         ("text-generation-launcher", "names no model", false),
         ("vllm serve a/b --load-format dummy", "reads no weights", true),
         ("hf download a/b --help", "--help reads no weights", true),
+        ("llama-server -hf a/b --list-devices", "--list-devices reads no weights", true),
+        ("env WEIGHTS_CACHE_OVERRIDE=/w text-generation-launcher --model-id a/b", "WEIGHTS_CACHE", true),
+        ("tritonserver --model-repository a/b", "tritonserver is not a known engine", false),
         ("llama-server -hf a/b -h", "-h reads no weights", true),
         ("vllm serve a/b --revision a..b", "--revision", true),
         ("llama-server -hf a/b -m /models/b.gguf", "with -m", true),
@@ -247,7 +311,7 @@ fn a_model_is_loaded_for_an_isolated_container_that_may_see_the_cache() {
 
 #[test]
 fn a_model_is_loaded_for_another_user_who_has_a_cache() {
-    for subcommand in [crate::Subcommand::Service, crate::Subcommand::Run] {
+    for subcommand in [Subcommand::Service, Subcommand::Run] {
         for (line, has_model) in [
             ("runuser -u nobody -- env HF_HOME=/h vllm serve a/b", true),
             ("env HF_HOME=/h gosu nobody vllm serve a/b", true),
@@ -259,7 +323,7 @@ fn a_model_is_loaded_for_another_user_who_has_a_cache() {
             let command = line.split(' ').map(Into::into).collect();
             let flags = Flags { command, subcommand, ..Flags::default() };
 
-            let (_, models) = find(&flags, &[("HOME", "/home/u")].into());
+            let models = read(&flags, &[("HOME", "/home/u")].into()).models;
             assert_eq!(models.is_ok(), has_model, "{subcommand:?}: {line}");
         }
     }
@@ -274,7 +338,7 @@ fn a_service_loads_the_model_of_a_job() {
         let command = format!("{wrapper} vllm serve a/b").split(' ').map(Into::into).collect();
         let flags = Flags { command, ..Flags::default() };
 
-        let (_, models) = find(&flags, &[("HOME", "/root")].into());
+        let models = read(&flags, &[("HOME", "/root")].into()).models;
         assert!(models.is_ok(), "{wrapper}");
     }
 }
@@ -310,6 +374,8 @@ fn options_choose_the_weights() {
         ("text-generation-launcher --model-id a/b", Weights::Indexed),
         ("llama-server -hf a/b", gguf(None, true)),
         ("llama-server -hf a/b:q8_0 --no-mmproj", gguf(Some("q8_0"), false)),
+        ("env LLAMA_ARG_MMPROJ_URL=https://h/p.gguf llama-server -hf a/b", gguf(None, false)),
+        ("env LLAMA_ARG_NO_MMPROJ_AUTO=1 llama-server -hf a/b", gguf(None, false)),
         ("llama-cli -hf a/b -hff x/m.gguf", gguf(Some("x/m.gguf"), true)),
         ("transformers serve a/b", Weights::Indexed),
         ("transformers serve a/b@v1:m.gguf", gguf(Some("m.gguf"), false)),
@@ -396,18 +462,20 @@ fn a_path_replaces_the_url_of_each_companion() {
             r#"sglang serve a/b --lora-paths s3://abc/a {"lora_name":"b","lora_path":"gs://abc/b"}"#,
             r#"sglang serve a/b --lora-paths s3://abc/a=/0 {"lora_name":"b","lora_path":"/1"}"#,
         ),
+        ("lmdeploy chat a/b --adapters s3://abc/a", "lmdeploy chat a/b --adapters /0"),
+        ("lmdeploy chat a/b --adapters a=s3://abc/a b=s3://abc/b", "lmdeploy chat a/b --adapters a=/0 b=/1"),
         (
             "srun vllm serve a/b --lora-modules a=s3://abc/a",
             "srun vllm serve a/b --lora-modules a=s3://abc/a",
         ),
     ] {
         let command = line.split(' ').map(Into::into).collect();
-        let mut flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
+        let mut flags = Flags { command, subcommand: Subcommand::Run, ..Flags::default() };
 
         // The launcher replaces them one by one, from the last to the first.
-        let count = find_companions(&flags, &Environment::default()).len();
+        let count = read(&flags, &Environment::default()).companions.len();
         for index in (0..count).rev() {
-            let copy = find_companions(&flags, &Environment::default()).remove(index).local_copy.unwrap();
+            let copy = read(&flags, &Environment::default()).companions.remove(index).local_copy.unwrap();
             flags.command = copy.command(Path::new(&format!("/{index}")));
         }
         assert_eq!(flags.command.join(" ".as_ref()), wanted, "{line}");
@@ -420,7 +488,7 @@ fn the_settings_of_the_main_model_do_not_apply_to_a_companion() {
         "vllm serve /m --lora-modules a=oss://abc/a b=s3://abc/b".split(' ').map(Into::into).collect();
     let flags = Flags {
         command,
-        subcommand: crate::Subcommand::Run,
+        subcommand: Subcommand::Run,
         from: vec!["oss://abc/m".to_owned()],
         endpoint: Some("http://127.0.0.1:9".to_owned()),
         model_dir: Some("/m".into()),
@@ -429,7 +497,7 @@ fn the_settings_of_the_main_model_do_not_apply_to_a_companion() {
         ..Flags::default()
     };
     let version = r#"{"model_dir": "/m", "version": "1", "is_offline": false, "other_copies": []}"#;
-    let env = [("HOME", "/h"), (crate::ChosenVersion::VARIABLE, version)].into();
+    let env = [("HOME", "/h"), (ossc_config::ChosenVersion::VARIABLE, version)].into();
 
     for (model_index, is_in_store_of_model) in [(1, true), (2, false)] {
         let config = crate::resolve(&Flags { model_index, ..flags.clone() }, &env).unwrap();
@@ -447,7 +515,7 @@ fn the_settings_of_the_main_model_do_not_apply_to_a_companion() {
 fn each_url_and_server_has_its_own_folder_in_the_cache() {
     let folder = |line: &str| {
         let command = line.split(' ').map(Into::into).collect();
-        let flags = Flags { command, subcommand: crate::Subcommand::Run, ..Flags::default() };
+        let flags = Flags { command, subcommand: Subcommand::Run, ..Flags::default() };
         let env = [
             ("HOME", "/h"),
             ("MODEL_DIR", "/other"),
@@ -455,7 +523,7 @@ fn each_url_and_server_has_its_own_folder_in_the_cache() {
             ("AWS_SECRET_ACCESS_KEY", "b"),
         ];
         let config = crate::resolve(&flags, &env.into()).unwrap();
-        assert!(!crate::secret_variables_of(&config).contains(&c"AWS_SECRET_ACCESS_KEY"));
+        assert!(!ossc_config::secret_variables_of(&config).contains(&c"AWS_SECRET_ACCESS_KEY"));
         config.files.model_dir.display().to_string()
     };
     let plain = folder("vllm serve s3://abc/x/m");

@@ -2,7 +2,7 @@
 //!
 //! In `ossc-agent run vllm serve Qwen/Qwen3-8B --revision v2`, ossc must learn from the engine's command which model to
 //! download. ossc does not know all options of all engines, so no command line is an error. It assumes that an option takes
-//! one value, except for the options in `SWITCHES` and `LISTS`.
+//! one value, unless its [`Syntax`] says otherwise.
 
 use std::error::Error;
 use std::path::Path;
@@ -15,31 +15,23 @@ use ossc_sys::small_file;
 
 /// Size limit of an engine's `--config` file. No real configuration file is larger.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
-/// Prefixes of the options that take no value, in vLLM, transformers and `hf download`. Without this list, a model's
-/// name after such an option would be mistaken for the option's value.
-const SWITCHES: [&str; 11] = [
-    "--continuous-batching",
-    "--enable-",
-    "--disable-",
-    "--no-",
-    "--enforce-eager",
-    "--trust-remote-code",
-    "--async-scheduling",
-    "--headless",
-    "--use-ray",
-    "--language-model-only",
-    "--quiet",
-];
-/// Prefixes of the options that take all words up to the next option.
-const LISTS: [&str; 7] = [
-    "--served-model-name",
-    "--lora-modules",
-    "--api-key",
-    "--allowed-",
-    "--ignore-patterns",
-    "--include",
-    "--exclude",
-];
+/// Prefixes of the options that take no value in any engine.
+const USUAL_SWITCHES: [&str; 4] = ["--enable-", "--disable-", "--no-", "--trust-remote-code"];
+
+/// The options of a program that do not simply take one value.
+pub(super) struct Syntax {
+    /// Prefixes of further options that take no value. Without this list, a model's name after such an option would be
+    /// mistaken for the option's value.
+    pub(super) switches: &'static [&'static str],
+    /// Prefixes of the options that take all words up to the next option.
+    pub(super) lists: &'static [&'static str],
+    /// The options that name a YAML file with further options.
+    pub(super) config_file: &'static [&'static str],
+}
+
+impl Syntax {
+    pub(super) const USUAL: Self = Self { switches: &[], lists: &[], config_file: &["--config"] };
+}
 
 /// A parsed command line: options and positional arguments.
 #[derive(Default)]
@@ -48,10 +40,16 @@ pub(super) struct Arguments {
     options: Vec<(String, String)>,
     /// Options from the file and from environment variables, which the command line overrides.
     defaults: Vec<(String, String)>,
-    /// The words that are not the value of an option. Each word is paired with whether it comes before all options.
-    positionals: Vec<(String, bool)>,
+    positionals: Vec<Positional>,
     /// Why the `--config` file is not understood. Its options, and so the model, are then unknown.
     pub(super) file_problem: Option<String>,
+}
+
+/// A word that is not the value of an option.
+struct Positional {
+    word: String,
+    /// Whether the word comes before all options. A later word could instead be a second value of an option.
+    precedes_options: bool,
 }
 
 /// Normalizes the name of an option: engines accept `_` for `-`.
@@ -103,8 +101,13 @@ fn option_value(yaml: &Yaml) -> Option<String> {
 }
 
 impl Arguments {
-    /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows.
+    /// Parses the arguments of a program that is no known engine.
     pub(super) fn new(words: &[String]) -> Self {
+        Self::parse(words, &Syntax::USUAL)
+    }
+
+    /// Parses `--option VALUE` and `--option=VALUE`. An unknown option takes a value if one follows.
+    pub(super) fn parse(words: &[String], syntax: &Syntax) -> Self {
         let mut parsed = Self::default();
         let is_value = |word: &&str| !word.starts_with('-');
 
@@ -112,7 +115,7 @@ impl Arguments {
         while let Some(word) = words.next() {
             if is_value(&word) {
                 let precedes_options = parsed.options.is_empty();
-                parsed.positionals.push((word.to_owned(), precedes_options));
+                parsed.positionals.push(Positional { word: word.to_owned(), precedes_options });
                 continue;
             }
 
@@ -122,11 +125,12 @@ impl Arguments {
             };
             let name = option_name(name);
             let is_one_of = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
+            let is_switch = is_one_of(&USUAL_SWITCHES) || is_one_of(syntax.switches);
             // Without `=`, the next word is the value, unless that word is an option or this option takes no value.
-            let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_one_of(&SWITCHES)));
+            let value = value.or_else(|| words.next_if(|next| is_value(next) && !is_switch));
             // Only the first value of a list is kept. Skip the others, so that they are not mistaken for positional
             // arguments.
-            let takes_several_values = is_one_of(&LISTS) && !word.contains('=');
+            let takes_several_values = is_one_of(syntax.lists) && !word.contains('=');
             if takes_several_values {
                 while words.peek().is_some_and(is_value) {
                     words.next();
@@ -139,11 +143,12 @@ impl Arguments {
 
     /// Parses the words, and adds the options of the YAML file that `--config` names. An unreadable file is ignored
     /// here, because the engine reports it.
-    pub(super) fn with_config_file(words: &[String]) -> Self {
-        let parsed = Self::new(words);
+    pub(super) fn with_config_file(words: &[String], syntax: &Syntax) -> Self {
+        let parsed = Self::parse(words, syntax);
+        let named = syntax.config_file.iter().find_map(|option| parsed.value(option));
 
         // Read only a regular file. A pipe can be read only once, and the engine needs its contents.
-        let Some(path) = parsed.value("--config").map(Path::new).filter(|path| path.is_file()) else {
+        let Some(path) = named.map(Path::new).filter(|path| path.is_file()) else {
             return parsed;
         };
         let bytes = small_file::read(path, MAX_CONFIG_BYTES).unwrap_or_default();
@@ -183,22 +188,21 @@ impl Arguments {
             && self.options.iter().all(|(name, value)| value.is_empty() || options.contains(&name.as_str()))
     }
 
+    /// Returns the first word, unless it is an option.
+    pub(super) fn leading_word(&self) -> Option<&str> {
+        let first = self.positionals.first().filter(|first| first.precedes_options)?;
+        Some(&first.word)
+    }
+
     /// Returns the positional argument, which is usually the model's name.
     ///
-    /// A word before all options is always accepted. A word after an option could instead be a second value of that
-    /// option. Such a word is accepted only if `is_first_only` is false, and if no other word could be the argument.
-    /// Words without letters, such as numbers, are ignored after an option.
-    pub(super) fn positional(&self, is_first_only: bool) -> Option<&str> {
-        let mut names = self
-            .positionals
-            .iter()
-            .filter(|(word, precedes_options)| *precedes_options || word.contains(char::is_alphabetic));
-        let (word, precedes_options) = names.next()?;
-        if *precedes_options {
-            return Some(word);
-        }
+    /// A word after an option is accepted only if it has a letter, unlike a number, and no other word could be the
+    /// argument.
+    pub(super) fn positional(&self) -> Option<&str> {
+        let words = self.positionals.iter().map(|positional| positional.word.as_str());
+        let names: Vec<_> = words.filter(|word| word.contains(char::is_alphabetic)).collect();
 
-        let is_only_name = names.next().is_none();
-        if is_only_name && !is_first_only { Some(word) } else { None }
+        let only_name = if let [name] = names[..] { Some(name) } else { None };
+        self.leading_word().or(only_name)
     }
 }

@@ -1,29 +1,15 @@
 //! Finds the URLs of object stores in the options of an inference engine's command.
 //!
-//! Besides its main model, a command may name [companions](super::copies), such as a LoRA adapter or a draft model for
-//! speculative decoding. ossc downloads a companion that is given by a URL, and passes the engine a local path instead.
-//! For example, `--lora-modules sql=s3://bucket/sql` becomes `--lora-modules sql=PATH`.
-//!
-//! The path is not known yet at this point. So this module builds each rewritten word with a mark in place of the path.
+//! ossc downloads a model that is given by a URL, and passes the engine a local path instead. For example,
+//! `--lora-modules sql=s3://bucket/sql` becomes `--lora-modules sql=PATH`. The path is not known yet at this point, so
+//! each rewritten word has a mark in its place.
 
 use serde_json::Value;
 
 use super::arguments::option_name;
-use super::engines::{UrlOption, ValueSyntax};
+use super::engine::{UrlOption, ValueSyntax};
 use super::start::Start;
-use crate::source_url;
-
-/// Stands for the local path in a [`Word`]. No argument of a program can contain this character.
-pub(super) const PATH_MARK: &str = "\0";
-
-/// A word of a rewritten command.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-pub(super) enum Word {
-    /// A text, in which [`PATH_MARK`] may stand for the path.
-    Text(String),
-    /// Like `Text`, but the word contains JSON, so the path must be escaped.
-    Json(String),
-}
+use ossc_config::{PATH_MARK, Word, source_url};
 
 /// One URL in the value of an option.
 pub(super) struct Mention {
@@ -43,7 +29,6 @@ pub(super) struct OptionValue<'a> {
     pub(super) text: &'a str,
 }
 
-// A `Start` is a parsed command that starts a known engine.
 impl Start<'_> {
     /// The URLs in the values of an option, from left to right.
     pub(super) fn mentions(&self, option: &UrlOption) -> Vec<Mention> {
@@ -53,13 +38,14 @@ impl Start<'_> {
                 ValueSyntax::File => Vec::from_iter(url_in_file(text)),
                 ValueSyntax::FileList => urls_in_file_list(text),
                 ValueSyntax::Adapters { path_key } => Vec::from_iter(url_in_adapter(text, path_key)),
+                ValueSyntax::AdapterFolders => {
+                    Vec::from_iter(url_in_file(text).or_else(|| url_after_name(text)))
+                }
             };
 
-            for (url, value) in found {
-                let replacement = match value {
-                    Word::Text(value) => Word::Text(format!("{head}{value}")),
-                    Word::Json(value) => Word::Json(format!("{head}{value}")),
-                };
+            for (url, mut replacement) in found {
+                let (Word::Text(value) | Word::Json(value) | Word::Mount(value)) = &mut replacement;
+                value.insert_str(0, head);
                 mentions.push(Mention { option: option.long_name(), url, position, replacement });
             }
         }
@@ -78,7 +64,7 @@ impl Start<'_> {
                     values.push(OptionValue { position: Some(at), head: "", text: word });
                 }
                 // Only an option for adapters takes several words. Any other option ends after one value.
-                if !matches!(option.syntax, ValueSyntax::Adapters { .. }) {
+                if !option.syntax.takes_adapters() {
                     expects_value = false;
                 }
                 continue;
@@ -141,11 +127,14 @@ fn url_in_adapter(value: &str, path_key: &str) -> Option<Found> {
 
     // The engine serves an unnamed adapter under its path. Clients must still find the adapter under the URL, so make
     // the URL its name. `shown` removes any secrets from the URL.
-    let (name, url) = if source_url::is_store_url(value) {
-        (source_url::shown(value), value)
-    } else {
-        let (name, path) = value.split_once('=')?;
-        (name.to_owned(), path)
-    };
+    if source_url::is_store_url(value) {
+        return Some((value.to_owned(), Word::Text(format!("{}={PATH_MARK}", source_url::shown(value)))));
+    }
+    url_after_name(value)
+}
+
+/// Finds the URL in `NAME=PATH`.
+fn url_after_name(value: &str) -> Option<Found> {
+    let (name, url) = value.split_once('=')?;
     source_url::is_store_url(url).then(|| (url.to_owned(), Word::Text(format!("{name}={PATH_MARK}"))))
 }

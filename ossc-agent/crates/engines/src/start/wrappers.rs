@@ -12,9 +12,9 @@ use std::os::unix::fs::MetadataExt;
 use nix::unistd::User;
 
 use super::Start;
-use crate::Environment;
-use crate::hub_command::arguments::Arguments;
+use crate::arguments::Arguments;
 use ossc_base::command_line::{self, Wrapper, program_name};
+use ossc_config::{Environment, Subcommand};
 use ossc_origin::{HUGGING_FACE, MODELSCOPE};
 use ossc_sys::file::FileSystem;
 
@@ -32,7 +32,7 @@ impl Start<'_> {
                 // other cache, `ossc-agent run` starts the engine without a download. But if ossc runs as a service,
                 // downloading is its only purpose, so it downloads in any case.
                 Wrapper::Scheduler => {
-                    let is_service = !self.is_run;
+                    let is_service = !self.subcommand.is_run();
                     is_service || self.has_shared_cache()
                 }
                 Wrapper::Elsewhere => false,
@@ -97,7 +97,11 @@ pub(crate) fn environment(wrappers: &[String], env: &Environment) -> Environment
 }
 
 /// The environment that the engine inherits from its wrappers: env(1) changes variables, and gosu sets `HOME`.
-pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, is_run: bool) -> Environment {
+pub(super) fn engine_environment(
+    wrappers: &[String],
+    inherited: &Environment,
+    subcommand: Subcommand,
+) -> Environment {
     let env = environment(wrappers, inherited);
     // If env(1) sets `HOME` explicitly, use that value.
     if env.get("HOME") != inherited.get("HOME") {
@@ -114,7 +118,7 @@ pub(super) fn engine_environment(wrappers: &[String], inherited: &Environment, i
     // - If a variable such as `HF_HOME` names the cache, `HOME` only selects the stored access token. `ossc-agent run`
     //   uses the target user's token, whereas a service keeps its own token.
     // - Otherwise `HOME` also selects the cache, so the target user must really have a home directory.
-    let uses_target_home = if names_cache(&env) { is_run } else { owns_home(&user) };
+    let uses_target_home = if names_cache(&env) { subcommand.is_run() } else { owns_home(&user) };
     if uses_target_home { env.with("HOME", &user.dir.to_string_lossy()) } else { env }
 }
 
@@ -139,12 +143,7 @@ fn known_wrappers(words: &[String]) -> impl Iterator<Item = (Wrapper, &'static s
 /// The user that the arguments of a wrapper such as gosu name.
 fn user_of(arguments: &[String]) -> Option<User> {
     let options = Arguments::new(arguments);
-    // The user may follow other options of the wrapper, so it need not be the first word.
-    let is_first_only = false;
-    let named = options
-        .value("-u")
-        .or_else(|| options.value("--user"))
-        .or_else(|| options.positional(is_first_only))?;
+    let named = options.value("-u").or_else(|| options.value("--user")).or_else(|| options.positional())?;
     // The argument has the form `USER[:GROUP]`, where the user is a name or a number.
     let name = named.split(':').next()?;
 

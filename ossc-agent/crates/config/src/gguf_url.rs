@@ -1,8 +1,7 @@
 //! Finds all files of a GGUF model from the URL of one file.
 //!
-//! A large GGUF model is split into a [series](ossc_origin::Series) of files, from `NAME-00001-of-00015.gguf` to
-//! `NAME-00015-of-00015.gguf`. The user names only the first file, and llama.cpp opens the others in the same folder
-//! (`llama_split_path` in its `src/llama.cpp`). So ossc must download the whole series.
+//! A large model is split into a series of files, from `NAME-00001-of-00015.gguf` to `NAME-00015-of-00015.gguf`. The user
+//! names only the first file, and the engine opens the others in the same folder. So ossc must download them all.
 
 use crate::source_url;
 use ossc_formats::gguf::{EXTENSION, PartNames};
@@ -10,9 +9,9 @@ use ossc_origin::Series;
 
 /// The URL of a GGUF file.
 #[derive(Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct GgufUrl {
+pub struct GgufUrl {
     /// The file's name, without its folder.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The URL of the file's folder.
     ///
     /// This is `None` if the URL pins one version of the file, because the folder may now hold another version.
@@ -21,7 +20,8 @@ pub(crate) struct GgufUrl {
 
 impl GgufUrl {
     /// Parses a URL. Returns `None` unless the URL names a GGUF file.
-    pub(super) fn parse(url: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse(url: &str) -> Option<Self> {
         let location = source_url::parse(url).ok()?.location;
         let name = location.prefix.rsplit('/').next()?.to_owned();
         if !name.ends_with(EXTENSION) {
@@ -84,63 +84,6 @@ fn escape_pattern(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Config, Environment, Error, Flags, Subcommand};
-
-    const GENERATION: &str = "1767323045000000";
-
-    fn flags(command: &str) -> Flags {
-        let command = command.split(' ').map(Into::into).collect();
-        Flags { command, subcommand: Subcommand::Run, ..Flags::default() }
-    }
-
-    fn resolve(flags: &Flags) -> Result<Config, Error> {
-        crate::resolve(flags, &Environment::from([("HOME", "/home/u")]))
-    }
-
-    /// The settings that load this URL as the model, as a projector, and as an adapter.
-    fn in_each_role(url: &str) -> [Flags; 3] {
-        let companion = |option| Flags {
-            model_index: 1,
-            ..flags(&format!("llama-server -m gs://abc/base.gguf {option} {url}"))
-        };
-        [flags(&format!("llama-server -m {url}")), companion("--mmproj"), companion("--lora")]
-    }
-
-    #[test]
-    fn a_single_file_keeps_its_generation() {
-        let url = format!("gs://abc/m.gguf#{GENERATION}");
-        for flags in in_each_role(&url) {
-            assert_eq!(resolve(&flags).unwrap().load.sources[0].url(), url, "{:?}", flags.command);
-        }
-    }
-
-    #[test]
-    fn a_part_with_a_generation_is_refused() {
-        for url in [
-            format!("gs://abc/m-00001-of-00003.gguf#{GENERATION}"),
-            format!("https://storage.googleapis.com/abc/m-00001-of-00003.gguf?generation={GENERATION}"),
-        ] {
-            for flags in in_each_role(&url) {
-                assert!(matches!(resolve(&flags), Err(Error::PinnedPart { .. })), "{:?}", flags.command);
-            }
-        }
-    }
-
-    #[test]
-    fn the_current_folder_does_not_stand_in_for_a_generation() {
-        let word_for = |url: &str| {
-            let flags = Flags {
-                from: vec!["gs://abc/x/".to_owned()],
-                model_dir: Some("/models/x".into()),
-                ..flags(&format!("llama-server -m {url}"))
-            };
-            resolve(&flags).unwrap().command[2].clone()
-        };
-        assert_eq!(word_for("gs://abc/x/m.gguf"), "/models/x/m.gguf");
-
-        let pinned = format!("gs://abc/x/m.gguf#{GENERATION}");
-        assert_eq!(word_for(&pinned), pinned.as_str());
-    }
 
     #[test]
     fn a_series_has_only_the_parts_of_one_model() {

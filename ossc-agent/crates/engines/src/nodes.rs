@@ -4,74 +4,46 @@
 //! that. The engine's own options, such as `--master-addr`, already give every node the address of the first node. ossc
 //! contacts that node if its own settings name no other.
 
-use std::ffi::OsString;
 use std::net::IpAddr;
 
 use super::arguments::Arguments;
 use super::start::Start;
-use crate::Environment;
+use super::table::ENGINES;
 use ossc_base::command_line::strip_command;
-use ossc_preload::protocol::VLLM_READY_TIMEOUT;
+use ossc_config::{Environment, Nodes};
 
-/// The options of vLLM, SGLang and torchrun that give the address of the first node.
-const OPTIONS: [&str; 5] =
-    ["--master-addr", "--data-parallel-address", "-dpa", "--dist-init-addr", "--nccl-init-addr"];
+/// The option of torchrun that gives the address of the first node.
+const TORCHRUN_OPTION: &str = "--master-addr";
 /// The environment variables of LeaderWorkerSet, Ray and PyTorch's launchers that give the address of the first node.
 const VARIABLES: [&str; 3] = ["LWS_LEADER_ADDRESS", "RAY_ADDRESS", "MASTER_ADDR"];
 
-/// What the program's command and environment say about other machines.
-#[derive(Default, Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Nodes {
-    /// Name or IP address of the first node, which may be this one.
-    pub(crate) first: Option<String>,
-    /// Whether the engine also runs on other machines.
-    pub(crate) has_others: bool,
-    /// Whether the program is `ray start`, which starts a node of a Ray cluster.
-    pub(crate) is_ray_node: bool,
-    /// Environment variables to set for the engine, so that it does not time out while its model is still loading.
-    #[serde(skip)]
-    pub(crate) variables: Vec<(&'static str, OsString)>,
-}
+/// Examines the command `words`. `start` is the parsed command, if it starts an engine that ossc knows.
+pub(super) fn of(words: &[String], start: Option<&Start<'_>>, env: &Environment) -> Nodes {
+    let command_arguments = Arguments::new(words);
+    let (arguments, env) = match start {
+        Some(start) => (&start.arguments, &start.env),
+        None => (&command_arguments, env),
+    };
+    let is_ray_node = (0..words.len()).any(|at| is_ray_start(&words[at..]));
 
-impl Nodes {
-    /// Examines the command `words`. `start` is the parsed command, if it starts an engine that ossc knows.
-    pub(super) fn of(words: &[String], start: Option<&Start<'_>>, env: &Environment) -> Self {
-        let command_arguments = Arguments::new(words);
-        let (arguments, env) = match start {
-            Some(start) => (&start.arguments, &start.env),
-            None => (&command_arguments, env),
-        };
-        let is_ray_node = (0..words.len()).any(|at| is_ray_start(&words[at..]));
+    let ray_options: &[&str] = if is_ray_node { &["--address"] } else { &[] };
+    // An unknown program may be a script that passes its options on, so the options of all engines count.
+    let addresses = [TORCHRUN_OPTION]
+        .iter()
+        .chain(ENGINES.iter().flat_map(|engine| engine.first_node))
+        .chain(ray_options)
+        .filter_map(|name| arguments.value(name))
+        .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
+    let slurm_host = env.get("SLURM_JOB_NODELIST").and_then(first_slurm_host);
 
-        let ray_options: &[&str] = if is_ray_node { &["--address"] } else { &[] };
-        let addresses = OPTIONS
-            .iter()
-            .chain(ray_options)
-            .filter_map(|name| arguments.value(name))
-            .chain(VARIABLES.iter().filter_map(|name| env.get(name)));
-        let slurm_host = env.get("SLURM_JOB_NODELIST").and_then(first_slurm_host);
+    let is_remote =
+        |host: &str| host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
+    // Prefer a host that is not a loopback address.
+    let hosts: Vec<String> = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host).collect();
+    let first = hosts.iter().find(|host| is_remote(host.as_str())).or(hosts.first()).cloned();
+    let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
 
-        let is_remote = |host: &str| {
-            host != "localhost" && !host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
-        };
-        // Prefer a host that is not a loopback address.
-        let hosts: Vec<String> = addresses.filter_map(host_of).map(str::to_owned).chain(slurm_host).collect();
-        let first = hosts.iter().find(|host| is_remote(host.as_str())).or(hosts.first()).cloned();
-        let has_several_nodes = arguments.value("--nnodes").is_some_and(|count| count != "1");
-
-        // Set vLLM's startup timeout, unless the user has set it.
-        let (name, seconds) = VLLM_READY_TIMEOUT;
-        let is_vllm = start.is_some_and(|start| start.program.contains("vllm"));
-        let variables =
-            if is_vllm && env.get(name).is_none() { vec![(name, seconds.into())] } else { Vec::new() };
-
-        Self {
-            has_others: has_several_nodes || first.as_deref().is_some_and(is_remote),
-            first,
-            is_ray_node,
-            variables,
-        }
-    }
+    Nodes { has_others: has_several_nodes || first.as_deref().is_some_and(is_remote), first, is_ray_node }
 }
 
 /// Whether the words begin with the command that starts a node of Ray.
@@ -120,7 +92,7 @@ mod tests {
     fn nodes(line: &str, variable: (&str, &str)) -> Nodes {
         let (words, env): (Vec<_>, _) =
             (line.split(' ').map(str::to_owned).collect(), Environment::from([variable]));
-        Nodes::of(&words, Start::find(&words, true, &env).as_ref(), &env)
+        of(&words, Start::find(&words, ossc_config::Subcommand::Run, &env).as_ref(), &env)
     }
 
     #[test]
@@ -156,15 +128,5 @@ mod tests {
                 "{line} {variable:?}"
             );
         }
-    }
-
-    #[test]
-    fn vllm_waits_for_its_engines_unless_the_user_has_set_a_limit() {
-        let count = |line, variable| nodes(line, (variable, "5")).variables.len();
-        for line in ["vllm serve /m", "vllm serve /m --api-server-count 2", "vllm serve /m -dp 2"] {
-            assert_eq!(count(line, "A"), 1, "{line}");
-        }
-        assert_eq!(count("vllm serve /m --data-parallel-size 2", VLLM_READY_TIMEOUT.0), 0);
-        assert_eq!(count("sglang serve /m -dp 2", "A"), 0);
     }
 }

@@ -8,10 +8,10 @@ mod wrappers;
 
 pub(super) use self::wrappers::{environment, names_cache, with_home};
 use super::arguments::Arguments;
-use super::engines::{ENGINES, Engine};
-use crate::Environment;
-use ossc_base::command_line::strip_command;
+use super::engine::Engine;
+use super::table::ENGINES;
 use ossc_base::text::parse_bool;
+use ossc_config::{Environment, Subcommand};
 use ossc_origin::Variables as _;
 use ossc_spec::Weights;
 
@@ -21,8 +21,8 @@ pub(super) struct Start<'a> {
     pub(super) words: &'a [String],
     /// The words before the engine: wrapper programs such as env(1), with their arguments.
     pub(super) wrappers: &'a [String],
-    /// Whether `ossc-agent run` starts the engine.
-    pub(super) is_run: bool,
+    /// The command of ossc that starts the engine.
+    pub(super) subcommand: Subcommand,
     /// The name by which the command calls the engine, such as `vllm`. An engine may have several such names.
     pub(super) program: &'static str,
     pub(super) engine: &'static Engine,
@@ -32,32 +32,19 @@ pub(super) struct Start<'a> {
     pub(super) env: Environment,
 }
 
-/// Checks whether `command` begins with one of the engine's programs, followed by one of its subcommands.
-///
-/// If so, returns the program's name and the remaining words.
-fn strip_engine<'w>(engine: &'static Engine, command: &'w [String]) -> Option<(&'static str, &'w [String])> {
-    let (program, after_program) = engine.programs.iter().find_map(|program| {
-        let rest = strip_command(command, program)?;
-        Some((*program, rest))
-    })?;
-    let after_subcommand =
-        engine.subcommands.iter().find_map(|subcommand| strip_command(after_program, subcommand))?;
-    Some((program, after_subcommand))
-}
-
 impl<'a> Start<'a> {
     /// Searches for a known engine at every position of the command.
     ///
     /// The words before the engine need not be known wrappers, because an unknown program such as `uv run` usually
     /// starts the engine on this machine.
-    pub(super) fn find(words: &'a [String], is_run: bool, env: &Environment) -> Option<Self> {
+    pub(super) fn find(words: &'a [String], subcommand: Subcommand, env: &Environment) -> Option<Self> {
         for position in 0..words.len() {
             let (wrappers, command) = words.split_at(position);
-            let start = ENGINES.iter().find_map(|engine| {
-                let (program, after_subcommand) = strip_engine(engine, command)?;
-                let arguments = Arguments::with_config_file(after_subcommand);
-                let env = wrappers::engine_environment(wrappers, env, is_run);
-                Some(Self { words, wrappers, is_run, program, engine, arguments, env }.with_variables())
+            let start = ENGINES.iter().filter(|engine| engine.names_model()).find_map(|engine| {
+                let (program, after_subcommand) = engine.strip(command)?;
+                let arguments = Arguments::with_config_file(after_subcommand, &engine.syntax);
+                let env = wrappers::engine_environment(wrappers, env, subcommand);
+                Some(Self { words, wrappers, subcommand, program, engine, arguments, env }.with_variables())
             });
             if start.is_some() {
                 return start;
@@ -114,7 +101,8 @@ impl<'a> Start<'a> {
         // The model is named by an option such as `--model`, or by a positional word. If the option is present, only a
         // word before all options counts as a second name. A later word is more likely a value of an unknown option.
         let has_option = self.engine.model.iter().any(|option| self.arguments.is_given(option));
-        let positional = if self.engine.is_positional { self.arguments.positional(has_option) } else { None };
+        let positional = if has_option { self.arguments.leading_word() } else { self.arguments.positional() };
+        let positional = positional.filter(|_| self.engine.is_positional);
         // An empty string among the subcommands means that the subcommand is optional. A word without a slash may then
         // be some other subcommand, so only `ORG/NAME` counts as a model.
         let requires_subcommand = !self.engine.subcommands.contains(&"");
@@ -150,8 +138,8 @@ impl<'a> Start<'a> {
 
     /// Returns the reason why the engine would read no weights at all, if there is one.
     pub(super) fn reason_to_read_no_weights(&self) -> Option<String> {
-        let is_given = |option: &&str| self.arguments.is_given(option);
-        if let Some(option) = ["--help", "-h", "--version"].into_iter().find(is_given) {
+        let mut queries = ["--help", "-h", "--version"].iter().chain(self.engine.queries);
+        if let Some(option) = queries.find(|option| self.arguments.is_given(option)) {
             return Some(format!("{option} reads no weights"));
         }
 

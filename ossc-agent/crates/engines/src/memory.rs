@@ -7,43 +7,12 @@
 
 use super::arguments::Arguments;
 use super::start::{Start, environment};
-use crate::Environment;
 use ossc_base::command_line::{self, program_name};
+use ossc_config::Environment;
 use ossc_spec::{MemoryUse, ProgramMemory};
 
 /// The environment variables of CUDA and ROCm that list the GPUs that a program may use.
 const VISIBLE_DEVICES: [&str; 3] = ["CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"];
-/// Settings of vLLM, SGLang, transformers and llama.cpp that choose a device.
-const DEVICE_SETTINGS: [&str; 4] = ["--device", "-dev", "VLLM_TARGET_DEVICE", "LLAMA_ARG_DEVICE"];
-/// Settings of these engines that keep weights or a cache in host memory.
-///
-/// The list need not be complete. An unlisted setting may cause the model to be loaded into memory, and the engine to
-/// be killed for lack of memory. ossc recovers from that: the next start loads the model to the disk.
-const HOST_SETTINGS: [&str; 23] = [
-    "--cpu-offload-gb",
-    "--offload-group-size",
-    "--kv-offloading-size",
-    "--enable-sleep-mode",
-    "VLLM_CPU_KVCACHE_SPACE",
-    "VLLM_CPU_OMP_THREADS_BIND",
-    "--kt-weight-path",
-    "--enable-hierarchical-cache",
-    "--hicache-size",
-    "--enable-paged-experts",
-    "--enable-weights-cpu-backup",
-    "SGLANG_USE_CPU_ENGINE",
-    "-ot",
-    "--override-tensor",
-    "LLAMA_ARG_OVERRIDE_TENSOR",
-    "-cmoe",
-    "--cpu-moe",
-    "LLAMA_ARG_CPU_MOE",
-    "-ncmoe",
-    "--n-cpu-moe",
-    "LLAMA_ARG_N_CPU_MOE",
-    "--n-cpu-ffn",
-    "GGML_CUDA_ENABLE_UNIFIED_MEMORY",
-];
 /// The number of GPU layers that users commonly pass to llama.cpp to mean "all layers".
 const ALL_LAYERS: u32 = 99;
 /// The options of numactl(8) that name NUMA nodes, each in its short and long form. The first option of this list that
@@ -67,7 +36,6 @@ pub(super) fn of(
     env: &Environment,
     gpus: usize,
 ) -> ProgramMemory {
-    // Wrappers are commands such as `env` or `numactl` that precede the program, and may change its environment.
     let (leading_wrappers, _) = command_line::split_wrappers(words);
     let wrappers = start.map_or(leading_wrappers, |start| start.wrappers);
     let env = environment(wrappers, env);
@@ -84,7 +52,7 @@ pub(super) fn of(
         None => MemoryUse::AllFree,
     };
 
-    // `can_stream` says whether the engine can read the model's URL itself. The module `resolve` sets it later.
+    // `can_stream` says whether the engine can read the model's URL itself. The crate `config` sets it later.
     ProgramMemory { usage, can_stream: false, job_limit: slurm_limit(&env), numa_nodes: numa_nodes(wrappers) }
 }
 
@@ -105,15 +73,15 @@ impl Start<'_> {
         let is_all =
             |layers: &str| layers == "all" || layers.parse().is_ok_and(|count: u32| count >= ALL_LAYERS);
         let has_all_layers = |names| self.setting(names).is_some_and(|(_, layers)| is_all(layers));
-        let uses_host_memory = self.setting(&HOST_SETTINGS).is_some();
+        let uses_host_memory = self.setting(self.engine.offloading).is_some();
         let runs_on_cpu =
-            self.setting(&DEVICE_SETTINGS).is_some_and(|(_, device)| ["cpu", "none"].contains(&device));
+            self.setting(self.engine.device).is_some_and(|(_, device)| ["cpu", "none"].contains(&device));
         let offloads_all_layers = match self.engine.gpu_layers {
             Some(setting_names) => has_all_layers(setting_names),
             // An engine without a setting for the number of GPU layers always puts all layers on the GPU.
             None => true,
         };
-        offloads_all_layers && !uses_host_memory && !runs_on_cpu
+        offloads_all_layers && !uses_host_memory && !runs_on_cpu && !self.engine.only_downloads
     }
 }
 
@@ -151,7 +119,7 @@ mod tests {
 
     fn memory(line: &str, gpus: usize) -> ProgramMemory {
         let (words, env) = (Vec::from_iter(line.split(' ').map(str::to_owned)), Environment::default());
-        of(&words, Start::find(&words, true, &env).as_ref(), &env, gpus)
+        of(&words, Start::find(&words, ossc_config::Subcommand::Run, &env).as_ref(), &env, gpus)
     }
 
     #[test]
@@ -177,6 +145,7 @@ mod tests {
             ("llama-server -m a.gguf -ngl 99", Copy, Gpu),
             ("llama-server -m a.gguf --n-gpu-layers all --cpu-moe", Copy, Copy),
             ("hf download a/b", Copy, Copy),
+            ("llama download -hf a/b -ngl 99", Copy, Copy),
             ("ray start --head", AllFree, Conversion),
             ("env CUDA_VISIBLE_DEVICES=NoDevFiles python3 serve.py", AllFree, AllFree),
         ] {

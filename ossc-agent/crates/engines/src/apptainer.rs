@@ -6,8 +6,8 @@
 //!
 //! The options and their environment variables are those of `apptainer exec --help`.
 
-use crate::Environment;
 use ossc_base::command_line::program_name;
+use ossc_config::Environment;
 
 const PROGRAMS: [&str; 2] = ["apptainer", "singularity"];
 /// The subcommands that start a program in a new container.
