@@ -11,13 +11,11 @@ use std::path::Path;
 use nix::unistd::geteuid;
 use serde_json::Value;
 
-use super::{Error, keys};
+use super::Error;
+use super::keys::{self, Object};
 use ossc_base::Json;
 use ossc_base::text::{self, unquote};
 use ossc_sys::small_file;
-
-/// The content of a configuration file.
-pub(super) type Object = serde_json::Map<String, Value>;
 
 /// The size limit of the configuration file. No real configuration file is larger.
 const MAX_FILE_BYTES: u64 = 1 << 20;

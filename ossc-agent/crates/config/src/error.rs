@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::source_url;
+use super::url_text;
 use ossc_origin::SettingError;
 
 /// A configuration error; each message names the setting and says what to write instead.
@@ -92,6 +92,6 @@ impl Error {
         value: impl Into<String>,
         wanted: impl Into<String>,
     ) -> Self {
-        SettingError::invalid(name, &source_url::shown(&value.into()), wanted).into()
+        SettingError::invalid(name, &url_text::shown(&value.into()), wanted).into()
     }
 }

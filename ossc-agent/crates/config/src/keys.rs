@@ -9,10 +9,12 @@ use std::sync::LazyLock;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 
-use super::config_file::Object;
 use super::peer_flags::PeerFlags;
 use super::{Flags, PrefetchFlags};
 use ossc_base::text::normalize_key;
+
+/// The content of a configuration file.
+pub(super) type Object = serde_json::Map<String, serde_json::Value>;
 
 /// The second name of the key `from`, after the Connector's variable `OSS_PATH`.
 pub(super) const OSS_PATH: &str = "ossPath";

@@ -35,6 +35,7 @@ mod source;
 pub mod source_url;
 mod spec_types;
 mod url_cache;
+mod url_text;
 mod values;
 
 pub use env::Environment;

@@ -17,8 +17,9 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::config_file::{Object, keep_machine_keys, remove_placeholders, set, take};
+use super::config_file::{keep_machine_keys, remove_placeholders, set, take};
 use super::flags::VARIABLES;
+use super::keys::Object;
 use super::layer::Layer;
 use super::program::{CommandReading, LocalCopy, NamedModel, NoModel, Program};
 use super::source_url::{self, SourceUrl};

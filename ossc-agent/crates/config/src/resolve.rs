@@ -22,7 +22,7 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-use super::config_file::Object;
+use super::keys::Object;
 use super::merge::{Merged, given_urls, merge};
 use super::program::CommandReading;
 use super::{

@@ -5,7 +5,9 @@
 //! without these secrets.
 
 use super::Error;
-use ossc_base::text::{escape_control, unquote};
+pub use super::url_text::shown;
+use super::url_text::{is_http_address, split_query};
+use ossc_base::text::unquote;
 use ossc_origin::{Kind, Location, OSS};
 
 /// Kind and location of a source.
@@ -86,48 +88,11 @@ pub fn check(text: &str) -> Result<(), Error> {
     parse(text).map(drop)
 }
 
-/// Returns the URL without its secrets, for use in messages.
-///
-/// The password is hidden. The query is removed, because a query may contain a signature.
-#[must_use]
-pub fn shown(text: &str) -> String {
-    if has_login(text) {
-        return escape_control(&ossc_origin::without_secrets(text));
-    }
-    let (url, _) = split_query(text);
-    escape_control(url)
-}
-
-/// Splits a URL before the `?` that starts its query.
-///
-/// In a URL such as `s3://BUCKET/a?b`, the `?` is part of the object's key, and the returned query is empty.
-fn split_query(text: &str) -> (&str, &str) {
-    // `sig=` is the parameter that carries a signature of Azure.
-    let has_query = is_http_address(text) || text.contains("sig=");
-    let start = if has_query { text.find('?') } else { None };
-    text.split_at(start.unwrap_or(text.len()))
-}
-
 /// The URL of the folder that contains the object of this URL.
 pub(super) fn folder_of(text: &str) -> String {
     let (url, query) = split_query(text);
     let folder = url.trim_end_matches(|letter| letter != '/');
     format!("{folder}{query}")
-}
-
-/// Whether the URL has the form `SCHEME://USER:TOKEN@HOST`, which users copy from `git clone`.
-///
-/// Other uses of `@` name a profile, an account, a revision or a digest.
-fn has_login(url: &str) -> bool {
-    let (_, rest) = url.split_once("://").unwrap_or_default();
-    // A secret key of AWS may contain a slash, so the `@` may come after this first part.
-    let first_part = rest.split('/').next().unwrap_or_default();
-    let is_port = |text: &str| text.parse::<u16>().is_ok();
-
-    let has_password =
-        rest.contains('@') && first_part.split_once(':').is_some_and(|(_, after)| !is_port(after));
-    let has_token = is_http_address(url) && first_part.contains('@');
-    has_password || has_token
 }
 
 /// Whether `name` is a valid name for a model on a hub, such as `ORG/NAME`.
@@ -160,11 +125,6 @@ pub fn is_store_url(text: &str) -> bool {
 pub(super) fn is_presigned(text: &str) -> bool {
     is_http_address(text)
         && text.split_once('?').is_some_and(|(_, query)| query.to_ascii_lowercase().contains("signature="))
-}
-
-/// Whether the text looks like an HTTP or HTTPS address.
-fn is_http_address(text: &str) -> bool {
-    text.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"))
 }
 
 #[cfg(test)]

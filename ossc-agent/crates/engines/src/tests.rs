@@ -158,8 +158,8 @@ fn the_config_file_of_an_engine_has_arguments() {
         url(&format!("vllm serve {rest} --config {}", file.path().display()), &[])
     };
     let text = "port: 1\nmodel: \"a/b\"  # ours\r\nrevision: v1\ndownload_dir: null\nspeculative-config:\n  model: c/d\n";
-    assert_eq!(with(text, ""), "hf://a/b@v1");
-    assert_eq!(with(text, "e/f --revision v2"), "hf://e/f@v2");
+    assert_eq!(with(text, ""), "hf://a/b@v1 hf://c/d");
+    assert_eq!(with(text, "e/f --revision v2"), "hf://e/f@v2 hf://c/d");
     for text in [
         "{model: a/b, revision: 123}",
         "  model: a/b\n  revision: '123'",

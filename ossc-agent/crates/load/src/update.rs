@@ -238,7 +238,12 @@ pub(crate) async fn check(
         return Ok(());
     }
     if loader == Loader::InPlace {
-        in_use::check_before_load(spec, &comparison)?;
+        in_use::check_before_load(
+            spec,
+            &comparison.directory,
+            &comparison.update,
+            &comparison.from_other_urls,
+        )?;
     }
 
     let Comparison { update, directory, outdated, .. } = comparison;

@@ -3,9 +3,10 @@
 //! A program must see one version for as long as it runs. One that ossc has started holds a [`VersionLock`], also before
 //! it has opened a file. Any other program counts while it has one of the files open or mapped.
 
+use std::collections::HashSet;
 use std::path::Path;
 
-use super::Comparison;
+use super::rules::Update;
 use crate::error::{Error, Result};
 use ossc_formats::is_documentation;
 use ossc_modeldir::{ModelFiles, UsageLock, VersionLock};
@@ -13,16 +14,22 @@ use ossc_spec::LoadSpec;
 use ossc_sys::in_use::is_any_open;
 
 /// Fails if a program uses a file that the load would replace or remove.
-pub(super) fn check_before_load(spec: &LoadSpec, comparison: &Comparison) -> Result<()> {
-    let model_dir = &comparison.directory;
+///
+/// `from_other_urls` are the loaded files that came from another URL.
+pub(super) fn check_before_load(
+    spec: &LoadSpec,
+    model_dir: &Path,
+    update: &Update,
+    from_other_urls: &HashSet<String>,
+) -> Result<()> {
     let replaced: Vec<_> =
-        comparison.update.replaced().map(|(name, _)| name).filter(|name| !is_documentation(name)).collect();
+        update.replaced().map(|(name, _)| name).filter(|name| !is_documentation(name)).collect();
     if replaced.is_empty() || !is_protected(spec) {
         return Ok(());
     }
 
     // A lock names the URL with which its program was started.
-    let is_locked = if replaced.iter().any(|name| comparison.from_other_urls.contains(*name)) {
+    let is_locked = if replaced.iter().any(|name| from_other_urls.contains(*name)) {
         VersionLock::is_any_in_use(model_dir)
     } else {
         VersionLock::is_in_use(model_dir, &spec.urls())
