@@ -243,7 +243,8 @@ pub(crate) async fn check(
             &comparison.directory,
             &comparison.update,
             &comparison.from_other_urls,
-        )?;
+        )
+        .await?;
     }
 
     let Comparison { update, directory, outdated, .. } = comparison;

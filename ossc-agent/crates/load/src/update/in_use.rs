@@ -5,6 +5,9 @@
 
 use std::collections::HashSet;
 use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 
 use super::rules::Update;
 use crate::error::{Error, Result};
@@ -13,10 +16,16 @@ use ossc_modeldir::{ModelFiles, UsageLock, VersionLock};
 use ossc_spec::LoadSpec;
 use ossc_sys::in_use::is_any_open;
 
+/// How long a load waits before it takes the files to be in use. The lock of a program can briefly outlive it: in
+/// Connector mode, its coordinator notices the exit only at its next poll, after up to 200 ms.
+const RELEASE_TIME: Duration = Duration::from_secs(1);
+/// The pause between two looks during that time.
+const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Fails if a program uses a file that the load would replace or remove.
 ///
 /// `from_other_urls` are the loaded files that came from another URL.
-pub(super) fn check_before_load(
+pub(super) async fn check_before_load(
     spec: &LoadSpec,
     model_dir: &Path,
     update: &Update,
@@ -29,16 +38,26 @@ pub(super) fn check_before_load(
     }
 
     // A lock names the URL with which its program was started.
-    let is_locked = if replaced.iter().any(|name| from_other_urls.contains(*name)) {
-        VersionLock::is_any_in_use(model_dir)
-    } else {
-        VersionLock::is_in_use(model_dir, &spec.urls())
+    let replaces_other_url = replaced.iter().any(|name| from_other_urls.contains(*name));
+    let is_locked = || {
+        if replaces_other_url {
+            VersionLock::is_any_in_use(model_dir)
+        } else {
+            VersionLock::is_in_use(model_dir, &spec.urls())
+        }
     };
     // Another process of ossc has the files open itself, and may block whoever opens them.
     let has_open_file =
         || !UsageLock::is_held(model_dir) && is_any_open(replaced.iter().map(|name| model_dir.join(name)));
 
-    if is_locked || has_open_file() { Err(refusal(spec, model_dir)) } else { Ok(()) }
+    let deadline = Instant::now() + RELEASE_TIME;
+    while is_locked() || has_open_file() {
+        if Instant::now() >= deadline {
+            return Err(refusal(spec, model_dir));
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Fails if a program has started on the old version while the hidden files of the new one were fetched.
