@@ -291,10 +291,11 @@ mod tests {
     #[test]
     fn a_key_is_the_only_setting() {
         let peers = |variables: &[(&str, &str)]| {
-            let flags =
-                Command::parse_from("agent --from=hf://a/b -- vllm serve a/b --master-addr n0".split(' '))
-                    .flags;
-            crate::resolve(&flags, &variables.iter().copied().collect()).unwrap().load.peers
+            let flags = Command::parse_from("agent --from=hf://a/b -- engine".split(' ')).flags;
+            let env = variables.iter().copied().collect();
+            let mut reading = crate::CommandReading::without_program(&env);
+            reading.program.nodes.first = Some("n0".to_owned());
+            crate::resolve_for(&flags, &env, reading).unwrap().load.peers
         };
         let (home, key) = (("HOME", "/h"), (env_vars::OSSC_PEERS_KEY, "0123456789abcdef"));
         assert!(peers(&[home, ("OSSC_PEERS", "n1")]).is_none());

@@ -253,7 +253,7 @@ mod tests {
             let bytes = contents.map(|text| match text {
                 "lfs" => b"version https://git-lfs.github.com/spec/v1\n".to_vec(),
                 "empty" => Vec::new(),
-                components if is_pipeline_index(name) => {
+                components if name.ends_with(ossc_formats::PIPELINE_INDEX) => {
                     let mut map = serde_json::json!({"_class_name": ["a", "B"], "checker": [null, null]});
                     components
                         .split(',')
