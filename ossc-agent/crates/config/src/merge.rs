@@ -3,14 +3,13 @@
 //! An environment variable overrides the file, and a flag overrides both. A value that is overridden, or that belongs
 //! to a disabled feature, does not need to be valid.
 //!
-//! A model is downloaded from one or more *sources*, each given by a URL such as `s3://bucket/model/`. The service
-//! behind a source is its *store*: an object store, or a model hub such as Hugging Face. Each source gets its own
-//! settings, because the endpoint and the credentials of one store do not fit another store.
+//! A model is downloaded from one or more sources, each given by a URL such as `s3://bucket/model/`. Each source gets
+//! its own settings, because the endpoint and the credentials of one store do not fit another store.
 //!
 //! If no setting names the model, it is taken from the command of the user's program, as the [`CommandReading`] has it.
 //!
-//! A node may also run ossc as a system *service*. The default configuration file then describes the service's model,
-//! so some of its keys must not apply to other commands.
+//! A node may also run ossc as a system service. The default configuration file then describes the service's model, so
+//! some of its keys must not apply to other commands.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -96,7 +95,7 @@ pub(super) fn merge(
 
     let has_model_dir =
         flags.model_dir.is_some() || env.get("MODEL_DIR").is_some() || file.contains_key("modelDir");
-    // A chosen version is passed on only for the first model, the one that has an agent (a privileged loading process).
+    // A chosen version is passed on only for the first model, the one that has an agent.
     let chosen_version = if flags.model_index == 0 { ChosenVersion::of(env) } else { None };
     let unknown = keys::unknown(&file);
     let mut merged =
@@ -338,7 +337,7 @@ impl Layers<'_> {
         for key in flags.given("").iter().filter_map(|field| keys::of_field(field)) {
             take(&mut combined, key);
         }
-        // If blocks are not shared with other nodes (peers), the settings for peers need not be valid either.
+        // If blocks are not shared with peers, the settings for peers need not be valid either.
         let has_address = flags.peers.peers_listen.is_some()
             || combined.get("peers").is_some_and(|peers| peers.get("listen").is_some());
         if !has_address && !super::peers::has_key(self.flags, self.env) {

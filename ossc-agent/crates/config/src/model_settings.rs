@@ -1,12 +1,12 @@
 //! One model's settings for `ossc-agent run`, in a form that other processes can receive.
 //!
-//! The *launcher* is the `run` process that the user starts. It reads the command line and the configuration file
-//! once, and sends the result to its helper processes. Each process then derives its own [`Config`].
+//! The launcher reads the command line and the configuration file once, and sends the result to its helper processes.
+//! Each process then derives its own [`Config`].
 //!
 //! The configurations differ mainly in how the program waits for files that are still downloading:
-//! - With a plain *downloader*, the program's `huggingface_hub` library waits at its own lock files.
-//! - With ossc's `LD_PRELOAD` *library*, the program waits inside its calls to the C library.
-//! - With an *agent*, a privileged process, the kernel can block the program's reads.
+//! - With a plain downloader, the program's `huggingface_hub` library waits at its own lock files.
+//! - With ossc's `LD_PRELOAD` library, the program waits inside its calls to the C library.
+//! - With an agent, the kernel can block the program's reads.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Parses the URL that says where a model comes from, its *source*.
+//! Parses the URL of a model's source.
 //!
 //! A source is an object store (`s3://BUCKET/PREFIX/`), a model hub (`hf://ORG/NAME`), a container registry
 //! (`oci://...`) or a directory. Users sometimes paste a URL with a password or a signature, so messages show URLs
