@@ -8,8 +8,7 @@
 //!   hub's client library fetches any other file on demand.
 //! - The engine reads a local copy of a bucket. Nothing can fetch a missing file later, so ossc leaves out only the
 //!   files that the engine never reads.
-//! - No engine is known. ossc downloads all files, except that it picks one of a hub's GGUF models. GGUF is the file
-//!   format of llama.cpp.
+//! - No engine is known. ossc downloads all files, except that it picks one of a hub's GGUF models.
 
 mod bucket;
 mod repository;
