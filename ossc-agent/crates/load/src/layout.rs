@@ -1,13 +1,12 @@
 //! Creates the files of a model, and starts the threads that download their bytes.
 //!
-//! A *load* first lists the objects in the model's source. This module performs the next two steps:
+//! A load first lists the objects in the model's source. This module performs the next two steps:
 //!
 //! 1. `lay_out` creates a file for each object, or resumes the file that an earlier load left. New files stay hidden in
 //!    the subdirectory `.ossc` until the caller makes them visible.
-//! 2. `Layout::start` starts the downloads, and the exchange of blocks with *peers* (other nodes that load the model).
+//! 2. `Layout::start` starts the downloads, and the exchange of blocks with peers.
 //!
-//! The destination is either a plain directory or a *hub's cache*, such as `~/.cache/huggingface/hub`. The client
-//! library of a model hub looks for files there before it downloads them.
+//! The destination is either a plain directory or a hub's cache, such as `~/.cache/huggingface/hub`.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;
@@ -208,7 +207,7 @@ pub(crate) struct FetchOptions {
     pub(crate) medium: Medium,
 }
 
-/// Whether a load exchanges blocks with other nodes (peers), if its settings name any.
+/// Whether a load exchanges blocks with peers, if its settings name any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerUse {
     /// The load never uses peers.

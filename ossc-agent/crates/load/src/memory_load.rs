@@ -1,16 +1,15 @@
 //! Decides which of a model's files to download into memory instead of onto disk.
 //!
-//! A *load* is one download of a model from its *source*, such as an S3 bucket or a model hub like Hugging Face. Before
-//! it starts, ossc lists the source's files and compares them with the local ones. The result is a [`Plan`].
+//! Before a load starts, ossc lists the source's files and compares them with the local ones. The result is a [`Plan`].
 //!
 //! With a fast network and a slow disk, a program gets the model sooner through memory. Two kinds of files qualify:
 //!
-//! - *Missing* files, which have to be downloaded anyway.
-//! - *Cold* files, which are on a slow disk and mostly not in the page cache. Downloading them again is faster than
+//! - Missing files, which have to be downloaded anyway.
+//! - Cold files, which are on a slow disk and mostly not in the page cache. Downloading them again is faster than
 //!   reading them.
 //!
-//! While a file is only in memory, a *placeholder* link takes its place in the model directory. A program can only open
-//! a placeholder through ossc's `LD_PRELOAD` library.
+//! While a file is only in memory, a placeholder link takes its place in the model directory. A program can only open a
+//! placeholder through ossc's `LD_PRELOAD` library.
 //!
 //! This module gathers the facts. [`MemoryFacts::choose`] then picks the [`Medium`]: disk or memory.
 

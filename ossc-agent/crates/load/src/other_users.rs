@@ -1,11 +1,11 @@
 //! Finds out whether another process or user is downloading into a model directory.
 //!
-//! A download (a *load*) keeps its records in the *state directory* `.ossc` of the model directory. Other users cannot
-//! enter that folder until the load is complete. So this module mostly judges from outside, by the folder's owner, its
-//! mode, and the locks.
+//! A load keeps its records in the state directory `.ossc` of the model directory. Other users cannot enter that folder
+//! until the load is complete. So this module mostly judges from outside, by the folder's owner, its mode, and the
+//! locks.
 //!
-//! The other process may be an *agent*, which lets programs read during the load and answers queries on a socket. It
-//! may also be a *keeper*, which keeps those programs blocked while an agent restarts.
+//! The other process may be an agent, which answers queries on a socket. It may also be the keeper of an agent that is
+//! restarting.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};

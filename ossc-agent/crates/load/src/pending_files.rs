@@ -1,7 +1,7 @@
 //! Tracks the incomplete files of a load, and the reasons why some cannot be loaded.
 //!
-//! A *load* is one download of a model. Its *fetcher* downloads the blocks, and sends an event when a file is complete,
-//! is refused by the source, or fails. The modules `agent` and `download` pass these events in.
+//! A load's [fetcher](ossc_fetch) downloads the blocks, and sends an event when a file is complete, is refused by the
+//! source, or fails. The modules `agent` and `download` pass these events in.
 //!
 //! A plain download ends with an error when all remaining files are refused or have failed. The long-running agent
 //! keeps going instead, and retries such files periodically.

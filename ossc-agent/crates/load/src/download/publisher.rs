@@ -1,15 +1,15 @@
 //! Decides when the complete files of a download become visible under their names.
 //!
-//! A download writes each file under a hidden name, and later *publishes* the file under its real name. Normally a file
-//! is published as soon as it is complete. But an *update* replaces an older version of the model, and programs must
-//! not see a mixture of both versions. So an update on disk publishes nothing until all of its files are complete.
+//! A download writes each file under a hidden name, and later publishes the file under its real name. Normally a file
+//! is published as soon as it is complete. But an update replaces an older version of the model, and programs must not
+//! see a mixture of both versions. So an update on disk publishes nothing until all of its files are complete.
 //!
 //! A name must not survive a power loss without its bytes, so a file is published only after the [`Syncer`] has synced
 //! it. A program need not wait for that: the file is *released* first, and the preloaded library then receives its
 //! descriptor, as it does for a file in memory.
 //!
-//! In a directory, the index files, which list the shards of the weights, are published first. An engine that found
-//! some shards without their index would mistake these shards for the whole model.
+//! In a directory, the index files are published first. An engine that found some shards without their index would
+//! mistake these shards for the whole model.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! Finds weights files that are shorter than their own headers say.
 //!
 //! A model on the disk must not be replaced by a version whose upload was cut off. So before such an update, the module
-//! `update` passes the source's files (its *objects*) to this module. The header of a safetensors or GGUF file implies
-//! a minimum length, which is compared with the object's size.
+//! `update` passes the source's [objects](ossc_base::Object) to this module. The header of a safetensors or GGUF file
+//! implies a minimum length, which is compared with the object's size.
 //!
 //! A header that cannot be read or parsed proves nothing, so such a file passes. If the source has a real problem, the
 //! download reports it later.
