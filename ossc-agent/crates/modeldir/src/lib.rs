@@ -1,15 +1,15 @@
 //! Stores the model files in `MODEL_DIR`, and tracks which blocks are ready.
 //!
-//! The *agent* (the downloading process) loads a model from a source such as a bucket, and each of its objects becomes
-//! one file. Files are downloaded in blocks. A block is ready once its bytes are in the file. The map of ready blocks
-//! is kept in memory, and is saved on disk in one *ready file* per model file.
+//! A load turns each [object](ossc_base::Object) of a model into one file, which it downloads in
+//! [blocks](ossc_base::Layout). The map of ready blocks is kept in memory, and is saved on disk in one ready file per
+//! model file.
 //!
 //! A load goes through these steps:
 //!
 //! 1. `ModelFiles::open` creates a hidden file of full size for each object, or resumes the files of an earlier run.
-//! 2. The *gate*, a fanotify listener, starts to watch the files. It blocks readers until their bytes have arrived.
+//! 2. The gate starts to watch the files. It blocks readers until their bytes have arrived.
 //! 3. The agent publishes the files, which gives them their visible names.
-//! 4. Download workers write each block and then *commit* it, which marks it as ready for the gate.
+//! 4. Download workers write each block and then commit it, which marks it as ready for the gate.
 //! 5. A file with all its blocks is finalized: its checksum is compared with the object's. It is then complete.
 //!
 //! `ModelFiles::persist` is called periodically and at the end, and saves to disk what the next run needs. Between

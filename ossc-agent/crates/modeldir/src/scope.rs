@@ -1,20 +1,19 @@
 //! Decides which files of earlier loads a new load may remove.
 //!
 //! A directory may hold several models, such as the GGUF files of llama-server's `--models-dir`. Loading one model must
-//! remove its earlier version, but spare the other models. This happens at the *start* of the load, when
-//! `ModelFiles::open` prepares the directory.
+//! remove its earlier version, but spare the other models. This happens at the [start](crate::open) of the load.
 //!
-//! Each loaded file has a record, its *ready file*, which names the URL that the file came from. This module compares
-//! these records with the *listing*, the files that the new URL has now. It does no I/O.
+//! Each loaded file's [ready file](crate::ready_file) names the URL that the file came from. This module compares these
+//! records with the listing of the new URL. It does no I/O.
 //!
 //! - A file from the same URL is removed if the listing no longer has it.
 //! - The files from another URL are removed only if they are an earlier version of the listed model. The proof is a
 //!   weights file or a configuration file whose name also occurs in the listing.
 //!
 //! Two models in one directory may both have a file such as `tokenizer.json`. The later load overwrites that file. An
-//! *engine* (a program that serves a model, such as vLLM) would then get the wrong tokenizer for the other model. So
-//! the load appends [`INCOMPLETE`] to the URL in the other model's ready files. That URL then no longer matches, and a
-//! start that cannot reach the source refuses to use those files.
+//! engine would then get the wrong tokenizer for the other model. So the load appends [`INCOMPLETE`] to the URL in the
+//! other model's ready files. That URL then no longer matches, and a start that cannot reach the source refuses to use
+//! those files.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,13 +1,13 @@
 //! Decides which files of a model directory are kept, resumed, replaced or removed.
 //!
-//! At the *start* of a load, the directory may hold files from earlier loads. Each such file has a *ready file*, which
-//! records the file's version and its downloaded blocks. `open/scan.rs` compares the directory with the source's
-//! current list of objects, and reports what it finds under each name. This module turns the findings into a plan,
-//! without any I/O, and `open/apply.rs` carries out the plan.
+//! At the [start](crate::open) of a load, the directory may hold files from earlier loads. Each such file has a
+//! [ready file](crate::ready_file). `open/scan.rs` compares the directory with the source's current list of objects,
+//! and reports what it finds under each name. This module turns the findings into a plan, without any I/O, and
+//! `open/apply.rs` carries out the plan.
 //!
-//! A file is *visible* under its name in the model directory, or *hidden* in the state directory `.ossc`. During an
-//! update, the *former* file keeps the visible name until the new file takes its place. A visible file is removed only
-//! if it is the `former` file of a [`FilePlan`], or is in [`StartPlan::unlisted`].
+//! During an update, the file of the earlier version is the *former* file. It keeps the visible name until the new file
+//! takes its place. A visible file is removed only if it is the `former` file of a [`FilePlan`], or is in
+//! [`StartPlan::unlisted`].
 //!
 //! This is the one place that decides what a load deletes: only files that a load has written, that are unchanged, and
 //! whose model this load replaces ([`Scope`]). A file that was edited or *adopted* (found in place with the bytes of
@@ -35,8 +35,8 @@ use ossc_formats::unsharded_name;
 #[derive(Debug)]
 pub(super) enum Found {
     Nothing,
-    /// An incomplete file of the object that is still visible. A *keeper* process has blocked the file's readers ever
-    /// since the previous agent (the process that loaded the file) exited.
+    /// An incomplete file of the object that is still visible. A keeper has blocked the file's readers ever since the
+    /// previous agent exited.
     Held {
         record: ReadyRecord,
         /// Bytes that have no space allocated yet.
@@ -131,7 +131,7 @@ pub(super) struct Planner<'a> {
     pub(super) cache_epoch: &'a str,
     /// Whether edited files stay as they are.
     pub(super) keep_edited: bool,
-    /// Whether an earlier load showed *placeholders*, which are symbolic links that stand in for incomplete files.
+    /// Whether an earlier load showed placeholders.
     pub(super) had_placeholders: bool,
     /// The names that this start may replace or remove.
     pub(super) scope: Scope,

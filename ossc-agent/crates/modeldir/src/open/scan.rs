@@ -1,16 +1,15 @@
 //! Examines what a model directory already contains, before a load begins.
 //!
-//! The source's listing names the *objects* (remote files) to load. Each object has a *key* in the source, and a *name*
-//! in the directory. The directory may still hold files of earlier loads. For each of those files, a *ready file*
-//! records its version and its downloaded blocks. A ready file is identified by the hash of the file's name.
+//! The source's listing names the [objects](ossc_base::Object) to load. Each object has a *key* in the source, and a
+//! *name* in the directory. The directory may still hold files of earlier loads. Each of those files has a
+//! [ready file](crate::ready_file), which is identified by the hash of the file's name.
 //!
-//! `Start`, the first step of a load, examines every name that is listed or has a ready file. It passes each finding to
-//! the [`Planner`], which decides whether to keep, resume or replace the file. If the ready files cannot tell what a
-//! file contains, the file is compared with its object by checksum.
+//! `Start` examines every name that is listed or has a ready file. It passes each finding to the [`Planner`], which
+//! decides whether to keep, resume or replace the file. If the ready files cannot tell what a file contains, the file
+//! is compared with its object by checksum.
 //!
-//! A file is *visible* while programs can find it under its name. A *hidden* file exists only in ossc's state
-//! directory. An incomplete file may stay visible only while a process of ossc blocks its readers, because they would
-//! otherwise read zeros. During a restart of ossc, the *keeper* process does that, and `inherited` holds its files.
+//! An incomplete file may stay visible only while a process of ossc blocks its readers, because they would otherwise
+//! read zeros. During a restart of ossc, the keeper does that, and `inherited` holds its files.
 //!
 //! The scan removes no complete file, and makes only three kinds of change:
 //!
