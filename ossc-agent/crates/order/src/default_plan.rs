@@ -1,7 +1,7 @@
 //! The default download order, for a model whose reads were never recorded.
 //!
-//! A *plan* is a list of byte ranges to fetch first. The default plan contains the small files whole, and then the
-//! header and the end of each remaining file. After the plan, the crate `fetch` downloads the rest file by file.
+//! The default plan contains the small files whole, and then the header and the end of each remaining file. After the
+//! plan, the crate `fetch` downloads the rest file by file.
 //!
 //! Small files come first because every program opens the configuration and the tokenizer first. On older kernels, ossc
 //! has to block open(2) until the whole file has arrived. The program then cannot continue until these files are

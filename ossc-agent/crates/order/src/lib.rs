@@ -2,13 +2,13 @@
 //!
 //! A program can start before its model is downloaded, but waits whenever it reads a missing byte. So the bytes should
 //! arrive in the order in which they are read. This crate builds a *plan*, a list of byte ranges that the crate `fetch`
-//! downloads first. A wrong plan costs time, but no extra bytes. For an unknown model, the *default plan* fetches the
+//! downloads first. A wrong plan costs time, but no extra bytes. For an unknown model, the default plan fetches the
 //! small files and both ends of each large file.
 //!
-//! An [`AccessRecorder`] records the reads during each download. Such a recording is called a *run*. Runs are stored by
-//! model and by the command that read the model ([`RecordedRuns`], on disk in a [`PlanStore`]). [`merge()`] combines
-//! the stored runs into the plan of the next download. [`Readahead`] follows the readers through that plan, and
-//! predicts what each reader needs next. Only `plan_store` reads and writes files.
+//! An [`AccessRecorder`] records the reads during each download. These [runs](crate::Run) are stored by model and by
+//! the command that read the model ([`RecordedRuns`], on disk in a [`PlanStore`]). [`merge()`] combines the stored runs
+//! into the plan of the next download. [`Readahead`] follows the readers through that plan, and predicts what each
+//! reader needs next. Only `plan_store` reads and writes files.
 //!
 //! A [`StartRecord`] stores the order in which a program reads the files of its own installation while it starts.
 
