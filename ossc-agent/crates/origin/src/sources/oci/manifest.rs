@@ -1,7 +1,7 @@
 //! Finds a model's files in the manifest of a container registry (OCI).
 //!
-//! A *manifest* is a JSON document that lists the *layers* of an image or artifact. A layer is a blob, and is
-//! identified by its SHA-256, the *digest*. Each tool that publishes models uses the layers differently:
+//! A *manifest* is a JSON document that lists the layers of an image or artifact. A layer is identified by its digest,
+//! a SHA-256. Each tool that publishes models uses the layers differently:
 //! - A *modelcar* is a container image for KServe, with the model in `/models`. The tool *olot* builds such images by
 //!   adding each file as a separate layer, on top of a *base image* with the operating system.
 //! - KitOps publishes a *ModelKit*, which is described by a document called its *Kitfile*.

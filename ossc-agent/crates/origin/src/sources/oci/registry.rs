@@ -1,7 +1,6 @@
 //! Lists the files of a repository in a container registry, and locates their bytes.
 //!
-//! A registry stores a model as a list of blobs, called *layers*. A layer is a single file or a tar archive. In a
-//! container image, the first layers may belong to a *base image*, to which the model's layers were added.
+//! In a container image, the first layers may belong to a base image, to which the model's layers were added.
 //!
 //! The rest of ossc identifies a file's version by an ETag, so this module makes one up. For a layer that is a single
 //! file, the ETag is the layer's digest. For a file in a tar archive, the ETag is `DIGEST-OFFSET-SIZE`, with the file's
