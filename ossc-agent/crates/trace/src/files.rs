@@ -1,8 +1,8 @@
 //! Collects the files whose reads `ossc-agent trace` shows, from the paths that the user gave.
 //!
 //! A directory stands for all files below it. The files are collected once, before the trace begins, and a path that
-//! cannot be read is an error. The trace's eBPF programs, the *probes*, may later add files with model weights, when a
-//! traced process opens them.
+//! cannot be read is an error. The [probes](ossc_bpf) may later add files with model weights, when a traced process
+//! opens them.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;

@@ -1,8 +1,7 @@
 //! The common interface of all output formats of a trace.
 //!
 //! `ossc-agent trace` records how a program accesses its files, and writes the result in a format such as text or HTML.
-//! Every output has a beginning, a series of *lines*, and an end. A line describes one file access, or several related
-//! accesses.
+//! Every output has a beginning, a series of [lines](crate::coalesce), and an end.
 //!
 //! The module `tracer` calls the methods of one [`FormatWriter`] in that order. A writer only formats: it does not know
 //! how accesses are observed, or where its output goes.

@@ -4,9 +4,9 @@
 //! through /proc, and pass their observations to this module.
 //!
 //! An open port does not prove that a program is ready. Inference engines may listen before their warm-up, and the
-//! communication libraries NCCL and Gloo open ports early too. The only proof is a successful request to the *health
-//! route* of a known engine, such as `/health`. For any other program, this module makes a [`Guess`] from the program's
-//! ports, its accesses to weights and its idle periods. The user is told that a guess is unconfirmed.
+//! communication libraries NCCL and Gloo open ports early too. The only proof is a successful request to the health
+//! route of a known engine. For any other program, this module makes a [`Guess`] from the program's ports, its accesses
+//! to weights and its idle periods. The user is told that a guess is unconfirmed.
 //!
 //! [`engine`] recognizes the engines, [`health`] polls their health routes, and [`decision`] combines the evidence.
 

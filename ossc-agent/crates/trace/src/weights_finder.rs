@@ -1,6 +1,6 @@
 //! Recognizes files of model weights by their content, if their names give no clue.
 //!
-//! `ossc-agent trace` records how a program reads its weights. The recording is done by *probes*, eBPF programs that
+//! `ossc-agent trace` records how a program reads its weights. The recording is done by the [probes](ossc_bpf), which
 //! recognize weights by the file's extension. But Ollama's files have no extension. So this module polls /proc for the
 //! files that the program has opened or mapped, checks their first bytes, and reports the weights to the probes.
 //!

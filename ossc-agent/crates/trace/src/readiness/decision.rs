@@ -1,9 +1,8 @@
 //! Decides whether a program is ready, without doing any I/O.
 //!
-//! The best evidence is a health route: an HTTP path at which a known inference engine reports that it is ready.
-//! Without such a route, the decision is a guess. The guess is based on the program's listening ports, on whether it
-//! has accessed the model's weights, and on how long it has been idle. All points in time are given as durations since
-//! a common origin.
+//! The best evidence is the health route of a known engine. Without such a route, the decision is a guess. The guess is
+//! based on the program's listening ports, on whether it has accessed the model's weights, and on how long it has been
+//! idle. All points in time are given as durations since a common origin.
 
 use std::ops::Range;
 use std::time::Duration;

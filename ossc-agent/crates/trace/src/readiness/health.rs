@@ -1,4 +1,4 @@
-//! Polls an inference engine's health route (an HTTP path) until the engine is ready.
+//! Polls an inference engine's health route until the engine is ready.
 //!
 //! The requests go to the address of the engine's own socket, in the engine's network namespace. They bypass proxies,
 //! and carry no credentials. The engine may log each request, so the pauses between requests grow over time to keep its
