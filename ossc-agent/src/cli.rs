@@ -1,8 +1,7 @@
 //! Parses the command line of `ossc-agent`, and runs the requested command.
 //!
 //! With a subcommand, as in `ossc-agent run vllm serve MODEL`, a submodule does the work. Without a subcommand, the
-//! process becomes the *agent*. The agent is a privileged service that downloads a model, and blocks each reader until
-//! its bytes have arrived.
+//! process becomes the agent.
 //!
 //! This module sets up logging, and turns the outcome into an exit status. All other decisions are made in the crate
 //! `config` and in the modules `agent` and `run`.
@@ -210,8 +209,7 @@ pub fn run() -> Exit {
         return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
 
-    // On Kubernetes, ossc's volume driver (the CSI driver) starts the agent. The driver names a file in which it
-    // expects the agent's error.
+    // On Kubernetes, the driver starts the agent. The driver names a file in which it expects the agent's error.
     let report = |error: &agent::Error, log_on_stderr| {
         if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
             // If the file cannot be written, the CSI driver reports the exit status instead.

@@ -41,7 +41,7 @@ impl Doctor {
         let environment = Environment::from_process();
         exit::block_on(async {
             let report = match ossc_config::peers_without_model(&self.flags, &environment) {
-                // The settings name peers (other nodes) but no model, so only the connections to them are checked.
+                // The settings name peers but no model, so only the connections to them are checked.
                 Ok(Some(peers)) => check_peers(&peers).await,
                 peers => {
                     // An error in the settings does not end the command. It is passed on, to appear in the report.
