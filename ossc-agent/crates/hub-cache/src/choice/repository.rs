@@ -3,7 +3,7 @@
 //! A repository on a model hub such as Hugging Face often contains the same weights in several formats. ossc downloads
 //! only the files that the engine is sure to need. If the prediction omits a file, the engine downloads it itself.
 //!
-//! A *snapshot* is the local directory in which the engine looks for a repository's files before it downloads them.
+//! The engine looks for a repository's files in the [snapshot](crate::paths) before it downloads them.
 //!
 //! The rules are those of vLLM's `model_loader/default_loader.py`, transformers' `modeling_utils.py` and diffusers'
 //! `pipelines/pipeline_loading_utils.py`.
