@@ -1,7 +1,7 @@
 //! Examines what a model directory already contains, before a load begins.
 //!
-//! The source's listing names the [objects](ossc_base::Object) to load. Each object has a *key* in the source, and a
-//! *name* in the directory. The directory may still hold files of earlier loads. Each of those files has a
+//! The source's listing names the [objects](ossc_base::Object) to load. Each object has a key in the source, and a name
+//! in the directory. The directory may still hold files of earlier loads. Each of those files has a
 //! [ready file](crate::ready_file), which is identified by the hash of the file's name.
 //!
 //! `Start` examines every name that is listed or has a ready file. It passes each finding to the [`Planner`], which
