@@ -6,7 +6,7 @@
 //! file, the ETag is the layer's digest. For a file in a tar archive, the ETag is `DIGEST-OFFSET-SIZE`, with the file's
 //! offset and the layer's size. The ETag thus says where the bytes are, so a saved listing is enough to fetch the file.
 //!
-//! Files are normally read with range requests. In two cases, a layer is *streamed* instead: the caller downloads and
+//! Files are normally read with range requests. In two cases, a layer is streamed instead: the caller downloads and
 //! unpacks the whole layer (see the module `layer`).
 //!
 //! - Range requests would be useless, as with a compressed layer.
