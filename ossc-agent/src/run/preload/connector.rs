@@ -4,7 +4,7 @@
 //! installs its own library at the path of the Connector's library. When such a program starts, nothing has begun to
 //! download the model yet. So these steps follow:
 //!
-//! 1. The library starts a helper process, the *coordinator*, and asks it for the model.
+//! 1. The library starts a [coordinator](super::coordinator), and asks it for the model.
 //! 2. The coordinator starts `ossc-agent run`, with the `Settings` of this module.
 //! 3. `run` downloads the model, but starts no program, because the program is already running. Instead it tells the
 //!    coordinator when the program may continue, with the messages of `ossc_preload::protocol::attached`.

@@ -1,10 +1,9 @@
 //! Decides which version of a model a process gets, and provides that version.
 //!
-//! A program and all its descendants form a *tree*. ossc's `LD_PRELOAD` library runs in each process of the tree.
-//! Before a process uses the model directory, the library sends a request to the tree's *coordinator* and waits for the
-//! answer. This code runs in the coordinator. To provide files, it runs the *launcher* (`ossc-agent run`), which starts
-//! a *downloader* in the background. Until a file is complete, a symbolic link takes its place. The library waits at
-//! such a *placeholder*.
+//! ossc's `LD_PRELOAD` library runs in each process of a [tree](ossc_preload::protocol::tree). Before a process uses
+//! the model directory, the library sends a request to the tree's coordinator and waits for the answer. This code runs
+//! in the coordinator. To provide files, it runs the launcher (`ossc-agent run`), which starts a downloader in the
+//! background. Until a file is complete, the library waits at its placeholder.
 //!
 //! The model may change at its source, but a running program must not read a mix of two versions. So these rules apply:
 //!
@@ -436,7 +435,7 @@ impl Model {
 }
 
 impl Start {
-    /// Whether each file exists, or has a placeholder (a symbolic link) at which the sender can wait.
+    /// Whether each file exists, or has a placeholder at which the sender can wait.
     fn serves(&self, request: &Request, model_dir: &Path) -> bool {
         // A downloader keeps running after its update has failed, so the directory's lock is checked, too.
         let has_downloader = self.downloader.as_ref().is_some_and(|socket| !is_closed(socket));

@@ -1,8 +1,7 @@
 //! Parses the request with which a process asks to use the model directory.
 //!
 //! A user may start a program with ossc's library in `LD_PRELOAD`, the model's URL in `OSS_PATH`, and a directory in
-//! `MODEL_DIR`. The library then starts a helper process, the *coordinator*, which arranges the download. One
-//! coordinator serves one *tree*, which is the program with all its descendants.
+//! `MODEL_DIR`. The library then starts a coordinator, which arranges the download for the program's tree.
 //!
 //! Before a process uses the directory, the library sends a request to the coordinator and waits for the answer.
 //! `ossc_preload::protocol::tree` defines the format.
