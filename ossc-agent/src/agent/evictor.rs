@@ -66,6 +66,8 @@ pub(super) enum JobResult {
 #[derive(Debug)]
 pub(super) struct Evictor {
     limits: ossc_config::EvictionLimits,
+    /// Whether no request may fetch the bytes of an evicted file again.
+    is_offline: bool,
     model: Arc<ModelFiles>,
     /// Reports which files were opened (inotify), so that a short use between two scans is noticed.
     open_watch: Option<OpenWatch>,
@@ -87,6 +89,7 @@ impl Evictor {
         let file_use = FileUse { last_used: Instant::now(), is_evicted: false };
         Self {
             limits,
+            is_offline: config.offline,
             model: Arc::clone(model),
             open_watch,
             file_uses: vec![file_use; model.files().len()],
@@ -216,10 +219,10 @@ impl Evictor {
         {
             let file = Arc::clone(&task.file);
             let is_in_use = file.is_in_use();
-            // An adopted file is the user's. If a file was unpacked from an image layer, no request could fetch its
-            // bytes again.
-            let would_lose_data =
-                task.is_data_removed() && (file.is_adopted() || file.object().is_unpacked());
+            // An adopted file is the user's. Offline, or if a file was unpacked from an image layer, no request
+            // could fetch its bytes again.
+            let is_irreplaceable = file.is_adopted() || self.is_offline || file.object().is_unpacked();
+            let would_lose_data = task.is_data_removed() && is_irreplaceable;
             // If the file cannot be evicted, this is the outcome to report. `None` means that the eviction proceeds.
             let outcome_if_skipped = if would_lose_data || !file.is_complete() {
                 Some(Ok(EvictOutcome::NotEvictable))

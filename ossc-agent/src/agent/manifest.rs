@@ -56,9 +56,10 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
         objects: Vec::new(),
     };
 
-    for object in objects {
-        // Ask the store for the object's checksum, and make sure that the object has not changed since the listing.
-        let current = runtime.block_on(client.head(&object))?;
+    // Ask the store for the checksums, and make sure that no object has changed since the listing.
+    let current_objects =
+        runtime.block_on(ossc_load::listing::head_objects(config, &client, objects.iter()))?;
+    for (object, current) in objects.into_iter().zip(current_objects) {
         if current.size != object.size || current.etag != object.etag {
             let why = "the object has been replaced in the source; hint: load it again".to_owned();
             return Err(ManifestError { name: object.name, why }.into());

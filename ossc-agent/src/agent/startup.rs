@@ -34,7 +34,8 @@ use ossc_base::Object;
 use ossc_config::Config;
 use ossc_fetch::Fetcher;
 use ossc_keeper::Inherited;
-use ossc_load::{Agent, Destination, Load, LoadTrace, Plan, Purpose, Readers, SourceAnswer};
+use ossc_load::version::{Failure, SourceError as _};
+use ossc_load::{Agent, Destination, Load, LoadTrace, Place, Plan, Purpose, Readers, SourceAnswer};
 use ossc_modeldir::{Condition, Inode, ModelFiles, StartOptions};
 use ossc_sys::signals::Signals;
 
@@ -71,15 +72,15 @@ pub(super) async fn prepare(
 
     let trace = LoadTrace::start(&observers);
     let is_takeover = inherited.is_some();
-    // A one-shot agent only loads the model and exits. It starts no program.
-    let is_one_shot = config.agent.exit_when_complete && config.command.is_empty();
-    let agent = Agent { destination, is_takeover, is_service: service::is_service(config), is_one_shot };
+    let place = Place::Agent(Agent { destination, is_takeover });
+    let only_fetches = config.agent.exit_when_complete && config.command.is_empty();
+    let purpose = if only_fetches { Purpose::Fetch } else { Purpose::Serve };
     let mut monitor = Monitor::for_agent(config, status_listener.as_ref());
 
     // List the source and create the files. A service repeats both steps after each error that may be temporary.
     // `order` says in which order programs have read the model on other nodes. Those nodes stored it in the source.
     let (load, order, probes) = loop {
-        let plan = ossc_load::plan_from(answer.take(), config, Purpose::Agent(agent), observers.clone());
+        let plan = ossc_load::plan_from(answer.take(), config, purpose, place, observers.clone());
         let plan = trace.step("list", plan);
         let started = match unless_stopped(&mut early_signals, plan).await? {
             Ok(plan) => {
@@ -93,7 +94,11 @@ pub(super) async fn prepare(
         };
 
         match started {
-            Err(Error::Load(LoadError::Origin(error))) if agent.is_service && error.is_retryable() => {
+            Err(Error::Load(error))
+                if service::is_service(config)
+                    && error.is_temporary()
+                    && error.failure() != Failure::Refusal =>
+            {
                 monitor.unpacking.stop();
                 unless_stopped(&mut early_signals, wait.pause(&error)).await?;
             }

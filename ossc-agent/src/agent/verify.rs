@@ -17,8 +17,9 @@ use tokio::runtime::Runtime;
 use super::Error;
 use ossc_base::{Algorithm, Certainty, Digest, Object, error_chain};
 use ossc_hub_cache::{Contents, HubFiles};
+use ossc_load::download::Target;
 use ossc_load::other_users::is_writable;
-use ossc_load::{Listing, LoadSpec, Purpose, listing, recorded};
+use ossc_load::{Listing, LoadSpec, Place, Purpose, listing, recorded};
 use ossc_modeldir::{Completeness, Condition, InspectedFile, Inspection, InvalidReason, Scrub};
 use ossc_origin::{Client, Observers};
 
@@ -136,7 +137,8 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     // is scrubbed.
     let objects_to_scrub =
         inspection.files.iter().filter(|(_, found)| deep && found.is_ok()).map(|(object, _)| object);
-    let mut current_objects = runtime.block_on(listing::head_objects(&client, objects_to_scrub))?.into_iter();
+    let mut current_objects =
+        runtime.block_on(listing::head_objects(spec, &client, objects_to_scrub))?.into_iter();
     let is_in_memory = runtime.block_on(is_whole_in_memory(model_dir));
 
     // The directory may have been copied, for example into a container image. Its files then have other inodes than the
@@ -226,7 +228,8 @@ pub async fn is_whole_in_memory(model_dir: &Path) -> bool {
 /// Lists the objects of the model. Also returns the client and its runtime, for further requests.
 pub(super) fn list_objects(spec: &LoadSpec) -> Result<(Runtime, Client, Listing), Error> {
     let runtime = ossc_load::runtime()?;
-    let plan = runtime.block_on(ossc_load::plan(spec, Purpose::Comparison, Observers::default()))?;
+    let place = Place::Download(Target::ModelDir);
+    let plan = runtime.block_on(ossc_load::plan(spec, Purpose::Inspect, place, Observers::default()))?;
     Ok((runtime, plan.client().clone(), plan.listing))
 }
 

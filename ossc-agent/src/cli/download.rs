@@ -18,7 +18,7 @@ use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download as Downloaded, Target};
 use ossc_load::update::Preview;
-use ossc_load::{Purpose, unverified_note};
+use ossc_load::{Place, Purpose, unverified_note};
 use ossc_origin::Observers;
 use ossc_sys::privileges;
 
@@ -41,6 +41,10 @@ const FLAGS_SHOWN_IN_HELP: [&str; 14] = [
     "http_host",
     "insecure",
 ];
+
+/// The options for a process that stays with the readers of a model, which a download does not.
+const OPTIONS_FOR_READERS: [&str; 5] =
+    ["--state-dir", "--takeover-deadline", "--restart-deadline", "--disk-copy", "--peers-linger"];
 
 /// Arguments of `ossc-agent download`.
 #[derive(Debug, Args)]
@@ -151,7 +155,8 @@ impl Download {
         privileges::wipe_env_vars(&ossc_config::secret_variables());
         if self.dry_run {
             let preview = agent::download::block_on(async {
-                let plan = ossc_load::plan(&config, Purpose::DryRun(target), Observers::default()).await?;
+                let place = Place::Download(target);
+                let plan = ossc_load::plan(&config, Purpose::Inspect, place, Observers::default()).await?;
                 Ok(plan.preview().await)
             });
             return preview.map_or_else(|error| exit::report(&error, exit::LOG_ON_STDERR), print_preview);
@@ -203,19 +208,17 @@ struct Unusable {
 /// Finds the first such option on the command line. Variables and the configuration file are not checked, because they
 /// may be meant for the node's agent.
 fn unusable_option(flags: &Flags) -> Option<Unusable> {
-    let (option, advice) = if flags.offline {
-        ("--offline", "`ossc-agent run --offline PROGRAM` uses the local files")
-    } else if !flags.command.is_empty() {
+    let (option, advice) = if !flags.command.is_empty() {
         ("a PROGRAM", "`ossc-agent run` starts one")
     } else if has_log_file(flags) {
         ("--log-path", "redirect its standard error")
     } else if flags.in_memory {
         ("--in-memory", "name a directory on a tmpfs, such as /dev/shm")
     } else {
-        (
-            agent_options(flags).next()?,
-            "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`",
-        )
+        let given = flags.given_options();
+        let later = OPTIONS_FOR_READERS.into_iter().filter(|option| given.iter().any(|name| name == option));
+        let option = agent_options(flags).chain(later).next()?;
+        (option, "leave it out, or load with `sudo ossc-agent --from URL --model-dir DIR`")
     };
     Some(Unusable { option, advice })
 }

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Args;
 
-use super::agent_options::{agent_options, has_log_file};
+use super::agent_options::has_log_file;
 use super::exit::{self, Exit};
 use super::logging;
 use super::message::{HINT_PREFIX, one_line, print_all, print_message};
@@ -40,10 +40,19 @@ impl Verify {
         // A URL as the argument acts like `--from URL`, except that the model's directory is looked up in ossc's cache.
         self.access.0.in_cache = self.url.is_some();
         self.access.0.from.extend(self.url);
+        if self.access.0.block_size.is_some() {
+            return refuse("--block-size");
+        }
         let config = match resolve_access(self.access) {
             Ok(config) => config,
             Err(exit) => return exit,
         };
+
+        if config.offline {
+            print_message(
+                "offline: comparing the files with the records of their load, and not with the source",
+            );
+        }
 
         // Name each file on a terminal, because reading a large model from the disk takes many minutes.
         let on_read = |object: &Object| {
@@ -68,22 +77,21 @@ impl Verify {
 ///
 /// An option that only a load can obey is refused. Only errors are logged, unless the flags say otherwise.
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
-    let load_options = [
-        (flags.offline, "--offline"),
-        (flags.audit_path.is_some(), "--audit-path"),
-        (flags.otlp.is_some(), "--otlp"),
-        (flags.http.is_some(), "--http"),
-        (has_log_file(&flags), "--log-path"),
-        (!flags.command.is_empty(), "a PROGRAM"),
-    ];
-    let given = load_options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option));
-    if let Some(option) = agent_options(&flags).chain(given).next() {
-        let message = format_args!("{option} applies only to a load; hint: leave it out");
-        return Err(exit::with_message(message, Exit::USAGE));
+    let is_obeyed = |option: &String| {
+        AccessFlags::SHOWN_OPTIONS.contains(&option.as_str())
+            || ["--log-format", "--block-size"].contains(&option.as_str())
+            || (option == "--log-path" && !has_log_file(&flags))
+    };
+    if let Some(option) = flags.given_options().iter().find(|option| !is_obeyed(option)) {
+        return Err(refuse(option));
     }
 
     let log_level = flags.log_level.or(Some(LogLevel::Error));
     resolve_config(&Flags { log_level, ..flags })
+}
+
+fn refuse(option: &str) -> Exit {
+    exit::with_message(format_args!("{option} applies only to a load; hint: leave it out"), Exit::USAGE)
 }
 
 /// Resolves a subcommand's settings from its flags and the environment, and starts logging to standard error.

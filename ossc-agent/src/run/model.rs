@@ -14,8 +14,9 @@ use crate::agent::telemetry::Telemetry;
 use crate::error::Error;
 use ossc_base::Object;
 use ossc_config::{Config, Environment, Flags, ModelSettings};
+use ossc_load::download::Target;
 use ossc_load::other_users::has_earlier_weights;
-use ossc_load::{Plan, Purpose, SavedListing, SourceAnswer};
+use ossc_load::{Place, Plan, Purpose, SavedListing, SourceAnswer};
 
 /// A model that the program's command line names.
 pub(crate) struct Model {
@@ -105,9 +106,9 @@ impl Model {
             // If the audit log cannot be opened, the load reports that later.
             telemetry.open_audit_log(config).ok();
 
-            match ossc_load::plan_from(answer.take(), config, Purpose::Launch, telemetry.observers.clone())
-                .await
-            {
+            let place = Place::Download(Target::ModelDir);
+            let observers = telemetry.observers.clone();
+            match ossc_load::plan_from(answer.take(), config, Purpose::Inspect, place, observers).await {
                 Ok(mut plan) => {
                     *answer = plan.answer.take();
                     Ok(plan_facts(&plan))

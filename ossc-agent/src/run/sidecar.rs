@@ -41,7 +41,6 @@ use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Config, HubClient, ModelSettings, WaitMode};
 use ossc_load::Plan;
 use ossc_load::download::{DownloadObserver, Target, download_from};
-use ossc_load::version::{Failure, SourceError as _};
 
 /// How long the loader may finish its blocks and uploads before it is killed. A kill loses only blocks in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -190,7 +189,7 @@ pub(super) fn load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Cla
     let mut pause = FIRST_RETRY_PAUSE;
     loop {
         let error = match try_load(settings, sidecar, claim) {
-            Err(Error::Load(error)) if is_temporary(&error) => error,
+            Err(Error::Load(error)) if error.is_temporary() => error,
             result => return result,
         };
 
@@ -209,10 +208,6 @@ pub(super) fn load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Cla
         })?;
         pause = MAX_RETRY_PAUSE.min(pause * 2);
     }
-}
-
-fn is_temporary(error: &LoadError) -> bool {
-    matches!(error.failure(), Failure::Outage | Failure::TemporaryRefusal)
 }
 
 fn try_load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Claim) -> Result<(), Error> {

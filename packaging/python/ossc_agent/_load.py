@@ -184,6 +184,7 @@ def start(
     include: str | Sequence[str] = (),
     exclude: str | Sequence[str] = (),
     endpoint: str | None = None,
+    offline: bool = False,
     cache_dir: str | os.PathLike[str] | None = None,
     env: Mapping[str, str] | None = None,
     args: Sequence[str] = (),
@@ -197,6 +198,7 @@ def start(
         include: Patterns of the only files to load.
         exclude: Patterns of files to leave out.
         endpoint: The address of the store.
+        offline: Whether to send no request, and return the folder of an earlier load.
         cache_dir: The cache for the URL of a store, in place of `OSSC_CACHE_DIR`.
         env: Further variables for the program, such as keys.
         args: Further options of `ossc-agent download`.
@@ -208,6 +210,8 @@ def start(
         command += [f"{option}={pattern}" for pattern in ([patterns] if isinstance(patterns, str) else patterns)]
     if endpoint is not None:
         command.append(f"--endpoint={endpoint}")
+    if offline:
+        command.append("--offline")
     variables = {**os.environ, **(env or {})}
     if cache_dir is not None:
         variables["OSSC_CACHE_DIR"] = os.fspath(cache_dir)
@@ -221,6 +225,7 @@ def download(
     include: str | Sequence[str] = (),
     exclude: str | Sequence[str] = (),
     endpoint: str | None = None,
+    offline: bool = False,
     cache_dir: str | os.PathLike[str] | None = None,
     env: Mapping[str, str] | None = None,
     args: Sequence[str] = (),
@@ -233,6 +238,7 @@ def download(
         include=include,
         exclude=exclude,
         endpoint=endpoint,
+        offline=offline,
         cache_dir=cache_dir,
         env=env,
         args=args,

@@ -242,10 +242,11 @@ fn a_complete_model_needs_no_hub_slow() -> anyhow::Result<()> {
     let requests = log.count(|_| true);
     load(&site, &agent(&site).env("HF_HUB_OFFLINE", "1"))?;
     ensure!(log.count(|_| true) == requests, "requests were sent");
-    let unreachable =
-        agent(&site).env("HF_ENDPOINT", "http://127.0.0.1:9").arg("--exit-when-complete").run()?;
+    site.origin().server().set_refusing(true)?;
+    let unreachable = agent(&site).command(["true"]).run()?;
     unreachable.expect_status(exit::OK)?;
     unreachable.expect_event("recorded_model_used", &[])?;
+    site.origin().server().set_refusing(false)?;
     verify_found(&site)
 }
 

@@ -11,6 +11,7 @@
 mod advice;
 mod cell;
 mod entrance;
+mod failing_source;
 mod history;
 mod model;
 mod node;

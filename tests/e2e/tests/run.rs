@@ -131,7 +131,8 @@ fn a_silent_hub_does_not_keep_the_program_from_starting_slow() -> anyhow::Result
     let machine = Machine::with_hub(&[])?;
     machine.install("vllm", "#!/bin/sh\nexit 7\n")?;
     machine.site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
-    let ended = machine.run_with_agent().arg(WITH_GATE).command(VLLM).run()?;
+    let ended =
+        machine.run_with_agent().arg(WITH_GATE).option("--request-timeout", "2").command(VLLM).run()?;
     ended.expect_status(7)?;
     ended.expect_event(WAY_CHOSEN, &["alone", "timed out after"])
 }

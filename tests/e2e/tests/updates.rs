@@ -435,7 +435,7 @@ fn a_half_uploaded_checkpoint_replaces_no_whole_one() -> anyhow::Result<()> {
     site.upload(&without(&new, &[&third]));
     for start in [site.run_as_user(), site.with_reader(site.node.agent())] {
         let ended = start.run()?;
-        ended.expect_event("incomplete_update_skipped", &[&third])?;
+        ended.expect_event("recorded_model_used", &[&third])?;
         ensure!(ended.output.trim() == old[CONFIG], "{}", ended.output);
     }
     site.expect(&old)?;

@@ -64,6 +64,9 @@ pub const OSSC_CACHE_DIR: &str = "OSSC_CACHE_DIR";
 /// `--state-dir`.
 pub const OSSC_STATE_DIR: &str = "OSSC_STATE_DIR";
 
+/// Forbids requests to the store. Same as `--offline`.
+pub const OSSC_OFFLINE: &str = "OSSC_OFFLINE";
+
 /// Keeps files that were edited after they were loaded. Same as `--keep-edited`.
 pub const OSSC_KEEP_EDITED: &str = "OSSC_KEEP_EDITED";
 

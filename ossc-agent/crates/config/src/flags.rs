@@ -39,6 +39,7 @@ pub(super) const VARIABLES: &[(&str, &str)] = &[
     (env_vars::OSSC_STATE_DIR, "stateDir"),
     ("HTTP_SOURCE_IP", "nics"),
     (env_vars::OSSC_NIC, "nics"),
+    (env_vars::OSSC_OFFLINE, "offline"),
     (env_vars::OSSC_KEEP_EDITED, "keepEdited"),
     (env_vars::OSSC_FORCE_UPDATE, "forceUpdate"),
     (env_vars::OSSC_IN_MEMORY, "inMemory"),
@@ -194,7 +195,7 @@ pub struct Flags {
     #[serde(deserialize_with = "size")]
     pub block_size: Option<ByteSize>,
 
-    /// Seconds without data after which a request is cancelled and retried [default: 20]
+    /// Seconds without data after which a request is retried, and a complete copy stands in for the store [default: 20]
     #[arg(long = "request-timeout", value_name = "SECONDS")]
     pub request_timeout_sec: Option<u32>,
 
@@ -234,7 +235,7 @@ pub struct Flags {
     #[serde(deserialize_with = "size")]
     pub memory_budget: Option<ByteSize>,
 
-    /// Start from the files on disk without requests to the store; all files must be complete
+    /// Send no request to the store, and use the complete copy of an earlier load
     #[arg(long)]
     #[serde(deserialize_with = "switch")]
     pub offline: bool,
@@ -401,30 +402,23 @@ fn describe(flag: clap::Arg) -> clap::Arg {
     flag.help(help)
 }
 
-/// Ids of the flags that the help texts of [`AccessFlags`] show. All other flags of a load are accepted but hidden.
-const SHOWN: [&str; 21] = [
-    "config",
-    "from",
-    "endpoint",
-    "region",
-    "signature_version",
-    "cname",
-    "path_style",
-    "addressing",
-    "request_payer",
-    "include",
-    "exclude",
-    "origin_proxy",
-    "ca_file",
-    "credentials",
-    "credentials_file",
-    "profile",
-    "ecs_role",
-    "nics",
-    "request_timeout_sec",
-    "model_dir",
-    "log_level",
-];
+impl Flags {
+    /// The names of the options that are given, such as `--threads`. A command after `--` is named `PROGRAM`.
+    #[must_use]
+    pub fn given_options(&self) -> Vec<String> {
+        let command = <Self as clap::Args>::augment_args(clap::Command::new(""));
+        // A field of a section, such as `peers.seeds`, has its own name as its id, or the section's name before that.
+        let flag_of = |field: &String| {
+            let ids = [field.rsplit('.').next().unwrap_or(field), &field.replace('.', "_")];
+            command.get_arguments().find(|flag| ids.contains(&flag.get_id().as_str())).map(name_of)
+        };
+        super::layer::Layer::given(self, "").iter().filter_map(flag_of).collect()
+    }
+}
+
+fn name_of(flag: &clap::Arg) -> String {
+    flag.get_long().map_or_else(|| "PROGRAM".to_owned(), |long| format!("--{long}"))
+}
 
 /// The flags of a load, for commands such as `verify` and `download`.
 ///
@@ -432,11 +426,40 @@ const SHOWN: [&str; 21] = [
 #[derive(Debug)]
 pub struct AccessFlags(pub Flags);
 
+impl AccessFlags {
+    /// The options that the help text shows.
+    pub const SHOWN_OPTIONS: &[&str] = &[
+        "--config",
+        "--from",
+        "--endpoint",
+        "--region",
+        "--signature-version",
+        "--cname",
+        "--path-style",
+        "--addressing",
+        "--request-payer",
+        "--include",
+        "--exclude",
+        "--origin-proxy",
+        "--ca-file",
+        "--credentials",
+        "--credentials-file",
+        "--profile",
+        "--ecs-role",
+        "--nic",
+        "--request-timeout",
+        "--offline",
+        "--model-dir",
+        "--log-level",
+    ];
+}
+
 impl clap::Args for AccessFlags {
     fn augment_args(command: clap::Command) -> clap::Command {
         // Let clap add all flags to a throwaway command, so that each flag can be copied and hidden if necessary.
         let flags = Flags::augment_args(clap::Command::new(""));
-        let select = |flag: &clap::Arg| flag.clone().hide(!SHOWN.contains(&flag.get_id().as_str()));
+        let select =
+            |flag: &clap::Arg| flag.clone().hide(!Self::SHOWN_OPTIONS.contains(&name_of(flag).as_str()));
         let log_level = "Minimum level of the log lines on standard error";
         command.args(flags.get_arguments().map(select)).mut_arg("log_level", |flag| flag.help(log_level))
     }

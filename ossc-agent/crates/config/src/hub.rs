@@ -50,8 +50,7 @@ pub(super) fn find_cache(spec: &LoadSpec, command: &[OsString], env: &Environmen
 /// Returns how the program's client behaves, and the rule for choosing among the model's weights. Without a rule, ossc
 /// loads the same files as `ossc-agent download`.
 ///
-/// `own_env` is ossc's environment, which may differ from the program's. If it sets an offline variable such as
-/// `HF_HUB_OFFLINE`, ossc sends no requests.
+/// `own_env` is ossc's environment, which may differ from the program's.
 pub(super) fn use_cache(
     spec: &mut LoadSpec,
     command: &[OsString],
@@ -85,7 +84,6 @@ pub(super) fn use_cache(
     let cache = HubCache { has_own_client, has_no_symlinks, caller: own_env.sudo_caller(), ..found };
     spec.files.model_dir = cache.model_dir();
     spec.hub_cache = Some(cache);
-    spec.offline |= offline_variables.iter().any(|name| own_env.get_bool(name) == Some(true));
 
     prefix_to_patterns(source);
     (client, weights)
@@ -100,6 +98,12 @@ fn sets_to_true(command: &[OsString], name: &str) -> bool {
         value.and_then(parse_bool) == Some(true)
     };
     command.iter().any(|word| word.to_string_lossy().split(&assignment).skip(1).any(is_true))
+}
+
+/// Whether `env` forbids requests to the hub of this source, with a variable such as `HF_HUB_OFFLINE`.
+pub(super) fn is_offline(source: &ossc_origin::Config, env: &Environment) -> bool {
+    let mut variables = source.kind.hub.iter().flat_map(|clients| clients.offline_variables);
+    variables.any(|name| env.get_bool(name) == Some(true))
 }
 
 /// Replaces a URL's path inside a repository with patterns that select the same files.

@@ -365,19 +365,21 @@ fn load_spec(
         force_update: settings.force_update,
         in_memory: settings.in_memory && !flags.on_disk,
         on_disk: flags.on_disk,
-        copy_dir: settings.copy_dir.clone(),
+        copy_dir: settings.copy_dir.clone().filter(|_| flags.subcommand != Subcommand::Download),
         copy_rule: copy_rule(settings, env),
         sync_at_exit: !settings.no_fsync,
         ..LoadSpec::default()
     };
+
+    // Respect the program's offline variables, so that `run` sends no request that the program would not send.
+    let own_env = if flags.subcommand.is_run() { engine_env } else { env };
+    spec.offline |= spec.sources.iter().any(|source| hub::is_offline(source, own_env));
 
     // An engine that is given a model's name looks for it only in the hub's cache, so the model must go there.
     let is_for_engine = (model_dir.is_none() || named_by.is_some()) && further.is_empty();
     let is_download = flags.subcommand == Subcommand::Download;
     let mut client = HubClient::None;
     if is_for_engine || (is_download && flags.model_dir.is_none()) {
-        // Respect the program's offline variables, so that `run` sends no request that the program would not send.
-        let own_env = if flags.subcommand.is_run() { engine_env } else { env };
         let weights;
         (client, weights) = hub::use_cache(&mut spec, &settings.command, program, own_env);
         if !settings.command.is_empty()

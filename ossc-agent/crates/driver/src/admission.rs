@@ -4,8 +4,8 @@
 //! node may already have a copy of that model, which another pod's keys have loaded. So the CSI driver asks the store
 //! whether this volume's keys may read the model too.
 //!
-//! Each acceptance is remembered as a *grant* (module `grants`). The driver relies on a grant only while the store is
-//! down or the model is half uploaded. The pod may then mount a copy that is already complete on this node.
+//! Each acceptance is remembered as a *grant* (module `grants`). The driver relies on a grant only if the source is
+//! down, empty or half uploaded. The pod may then mount a copy that is already complete on this node.
 
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -17,8 +17,8 @@ use super::cache::{Cache, Wanted};
 use super::grants::{GrantId, Grants};
 use super::model_copy::Record;
 use super::settings::Settings;
-use ossc_base::{Object, error_chain};
-use ossc_load::version::{self, Basis, Choice, Failure, Rules, SourceError};
+use ossc_base::Object;
+use ossc_load::version::{Basis, Failure, Purpose, SourceError as _};
 
 /// How often the keys of mounted volumes are checked again.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
@@ -36,16 +36,6 @@ pub(super) struct Admitted {
     pub(super) wanted: Wanted,
     /// Why this version was chosen. Only the store's current version may be mounted before it is complete.
     pub(super) basis: Basis,
-}
-
-impl SourceError for Error {
-    fn failure(&self) -> Failure {
-        match self {
-            _ if self.is_outage() => Failure::Outage,
-            Self::Source(error) => error.failure(),
-            _ => Failure::Refusal,
-        }
-    }
 }
 
 impl Admission {
@@ -79,40 +69,21 @@ impl Admission {
             let listed = listing.await.map_err(|error| Error::io("list", &url)(error.into()))?;
             let (content, objects) = listed?;
 
-            // If the store no longer has the pinned version, return an error. `version::choose` can then take that
-            // version from `find_copy`.
+            // If the store no longer has the pinned version, return an error. That version then comes from `find_copy`.
             match &pinned {
                 Some(record) if record.content.version == content.version => Ok(content),
                 Some(_) => Err(ossc_load::Error::VolumeChanged { url: url.clone() }.into()),
                 None => self.check_files(&connected, &id, &content, objects).await.map(|()| content),
             }
         };
-        // If `version::choose` cannot use the store's answer, it asks this closure for a version that is on the node.
-        let find_copy = |basis| {
-            Ok(match basis {
-                Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
-                Basis::Outage | Basis::IncompleteSource => {
-                    self.cached_version(inline, &source, pinned.as_ref())
-                }
-                Basis::Current | Basis::Offline | Basis::Immutable => None,
-            })
+        let find_copy = |basis| match basis {
+            Basis::Pinned => pinned.as_ref().map(|record| record.content.clone()),
+            Basis::Offline | Basis::Outage | Basis::IncompleteSource => {
+                self.cached_version(inline, &source, pinned.as_ref())
+            }
+            Basis::Current | Basis::Immutable => None,
         };
-
-        let rules = Rules { accepts_outage: true, accepts_incomplete_source: true, ..Rules::default() };
-        // This future completes when the store has sent nothing for too long.
-        let silence = connected.silence();
-        let Choice { version: content, basis, cause } =
-            version::choose(&connected.config, rules, ask_store, silence, find_copy).await?;
-        if let Some(error) = cause
-            && basis != Basis::Pinned
-        {
-            tracing::warn!(
-                event = "present_version_used",
-                from = url,
-                error = error_chain(&error),
-                "the store's version is not available; using the node's cached version"
-            );
-        }
+        let (content, basis) = connected.choose(Purpose::Serve, ask_store, find_copy).await?;
 
         let wanted =
             Wanted { url, content, source: inline.source.clone(), in_memory: inline.in_memory, model: None };
@@ -126,7 +97,7 @@ impl Admission {
         let Ok(connected) = inline.connect(self.settings).map(Rc::new) else { return };
         let id = GrantId::new(&connected.content(&[]), inline.keys().as_deref());
         let was_checked_recently = self.grants.versions(&id, Some(REFRESH_INTERVAL)).is_some();
-        if was_checked_recently {
+        if was_checked_recently || connected.config.offline {
             return;
         }
 
@@ -188,7 +159,10 @@ impl Admission {
     }
 
     fn revoke_if_refused(&self, id: &GrantId, error: &Error) {
-        if !error.allows_copy() {
+        // Hubs and registries answer "not found" to keys that may no longer see a repository.
+        let is_hidden = matches!(error, Error::Source(ossc_load::Error::Origin(error))
+            if error.service().is_some_and(|response| response.status == 404));
+        if error.failure() == Failure::Refusal || is_hidden {
             self.grants.revoke(id);
         }
     }

@@ -7,19 +7,17 @@
 //! The driver also uses these settings itself. It lists the model's files, and checks that the store accepts the keys.
 
 use std::path::Path;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 
 use super::Error;
-use super::error::STORE_TIMEOUT;
 use super::settings::{Model, Settings, Variables};
 use ossc_base::{Json, Object, total_size, version_of};
 use ossc_config::{Config, Environment, Volume};
 use ossc_load::listing::{Preconnect, list_source};
-use ossc_load::version::silence_for;
+use ossc_load::version::{self, Basis, Choice, Purpose};
 use ossc_origin::{Client, Kind, Observers, matches_any};
 
 /// Maximum number of concurrent requests while checking that the keys can read each file.
@@ -254,17 +252,26 @@ impl Connected {
         Ok((content, objects))
     }
 
-    /// Lists like [`Self::list`], but fails if the store does not answer for [`STORE_TIMEOUT`].
-    pub(super) async fn list_in_time(&self) -> Result<(Content, Vec<Object>), Error> {
-        tokio::select! {
-            listed = self.list() => listed,
-            _ = self.silence() => Err(Error::NoAnswer { url: self.config.urls() }),
+    /// Chooses between the store's version, which `ask` requests, and a version on the node. See [`version::choose`].
+    pub(super) async fn choose(
+        &self,
+        purpose: Purpose,
+        ask: impl Future<Output = Result<Content, Error>>,
+        find_copy: impl Fn(Basis) -> Option<Content>,
+    ) -> Result<(Content, Basis), Error> {
+        let silence = version::silence(&self.config, &self.client);
+        let Choice { version: content, basis, cause } =
+            version::choose(&self.config, purpose, ask, silence, |basis| Ok(find_copy(basis))).await?;
+
+        if let Some(cause) = cause.filter(|_| basis != Basis::Pinned) {
+            version::warn_about_copy(&cause);
         }
+        Ok((content, basis))
     }
 
-    /// Waits until the store has sent nothing for [`STORE_TIMEOUT`].
-    pub(super) async fn silence(&self) -> Duration {
-        silence_for(&self.client, STORE_TIMEOUT).await
+    /// The store's current version.
+    pub(super) async fn current(&self) -> Result<Content, Error> {
+        self.list().await.map(|(content, _)| content)
     }
 
     /// Checks that the keys can read these files, by reading one byte of each file.

@@ -8,15 +8,10 @@ use std::io;
 use std::mem::{Discriminant, discriminant};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use ossc_base::{ByteSize, error_chain};
 use ossc_csi::{Code, Status};
-
-/// How long the driver waits for an answer from a model's store. After that, the node's cached copy is used.
-///
-/// The timeout is long enough for the retries of a listing, which take up to 3 s.
-pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+use ossc_load::version::{Failure, SourceError};
 
 /// Why the driver or one of its volumes failed.
 #[derive(Debug, thiserror::Error)]
@@ -53,8 +48,6 @@ pub enum Error {
          values"
     )]
     OverBudget { url: String, needed: ByteSize, room: ByteSize },
-    #[error("the store of {url} has not answered within {STORE_TIMEOUT:?}")]
-    NoAnswer { url: String },
     #[error("the CSI driver could not mount the node's directory {} yet; hint: check the file server, the mount on the \
          node, and the log of the driver's pod", .0.display())]
     Share(PathBuf),
@@ -103,18 +96,19 @@ impl Error {
         }
     }
 
-    /// Whether the node's copy stands in for the source: the store cannot be reached, or has only a part of the model.
-    pub(super) fn allows_copy(&self) -> bool {
-        self.is_outage() || matches!(self, Self::Source(ossc_load::Error::IncompleteUpdate { .. }))
-    }
-
-    /// Whether the store cannot be reached. A store that refuses a request has been reached, so that is not an
-    /// outage. A shared directory that is not mounted yet does count as an outage.
+    /// Whether the store cannot be reached.
     pub(super) fn is_outage(&self) -> bool {
+        self.failure() == Failure::Outage
+    }
+}
+
+impl SourceError for Error {
+    fn failure(&self) -> Failure {
         match self {
-            Self::Source(ossc_load::Error::Origin(error)) => error.is_outage(),
-            Self::Model(_, error) => error.is_outage(),
-            other => matches!(other, Self::NoAnswer { .. } | Self::Share(_)),
+            Self::Source(error) => error.failure(),
+            Self::Model(_, error) => error.failure(),
+            Self::Share(_) => Failure::Outage,
+            _ => Failure::Refusal,
         }
     }
 }
@@ -146,6 +140,7 @@ pub(super) fn with_pod_remedies(text: &str) -> String {
         ("--ca-file", "the chart's volumes.caBundle"),
         ("--include", "`include`"),
         ("--exclude", "`exclude`"),
+        ("--request-timeout", "requestTimeoutSec in the chart's defaults.config"),
         ("--force-update", "forceUpdate in the chart's defaults.config"),
         ("use another model directory", "change the chart's defaults.folder"),
         (", or AWS_PROFILE", " in the secret of nodePublishSecretRef"),

@@ -16,16 +16,15 @@ use std::time::{Duration, Instant};
 use super::Error;
 use super::agent_spec::AgentSpec;
 use super::cache::Cache;
-use super::error::STORE_TIMEOUT;
 use super::model_copy::{ModelCopy, has_pod};
 use ossc_base::error_chain;
 use ossc_config::Volume;
+use ossc_load::Purpose;
 
-/// Interval between two checks of a volume's keys. It is longer than one check may wait for the store
-/// (`STORE_TIMEOUT`).
+/// Interval between two checks of a volume's keys.
 ///
 /// The check is repeated because a store may need a while to accept a new key.
-const CHECK_INTERVAL: Duration = STORE_TIMEOUT.saturating_add(Duration::from_secs(5));
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// Pause before the driver considers the same keys again, after a download has switched to them.
 ///
 /// The store may refuse an object to all keys. An agent then fails the object's readers after `REFUSAL_TIMEOUT`. But
@@ -104,7 +103,7 @@ impl Failover {
         }
 
         // A successful listing shows that the store accepts the keys.
-        connected.list_in_time().await?;
+        connected.choose(Purpose::Inspect, connected.current(), |_| None).await?;
         let has_restarted = self.cache.replace_source(copy, failing_source, source.clone()).await?;
         if has_restarted {
             tracing::info!(

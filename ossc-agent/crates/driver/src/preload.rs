@@ -19,6 +19,7 @@ use super::model_copy::Record;
 use super::node_status::Labels;
 use super::settings::{Model, Settings};
 use ossc_base::error_chain;
+use ossc_load::version::{Basis, Purpose, warn_about_copy};
 
 /// The first pause after a failure.
 ///
@@ -144,7 +145,7 @@ impl Preloader {
 
     /// Acquires the copy of the version that was chosen earlier, or else of the newest version.
     ///
-    /// If the store is down, the model is half uploaded or the node has no room, the node's cached copy is used instead.
+    /// If the source fails or the node has no room, the node's cached copy is used instead.
     async fn choose(&self, model: &Model, source: &AgentSpec) -> Result<Lease, Error> {
         let connected = source.connect()?;
         let acquire = async |content: &Content| {
@@ -162,30 +163,19 @@ impl Preloader {
         let chosen =
             self.with_state(model, |state| state.chosen.clone()).filter(|(earlier, _)| earlier == source);
         let cached = self.cached_version(model, &connected);
-        // Use the version that was chosen earlier, or the cached version in offline mode. Otherwise, ask the store.
-        // That request has a time limit only if there is a cached version to fall back on.
-        let listed = match (chosen, &cached) {
-            (Some((_, content)), _) => Ok(content),
-            (None, Some(content)) if connected.config.offline => Ok(content.clone()),
-            (None, Some(_)) => connected.list_in_time().await.map(|(content, _)| content),
-            (None, None) => connected.list().await.map(|(content, _)| content),
+        let content = if let Some((_, content)) = chosen {
+            content
+        } else {
+            let find_copy = |basis| cached.clone().filter(|_| basis != Basis::Immutable);
+            connected.choose(Purpose::Serve, connected.current(), find_copy).await?.0
         };
 
-        let newest = match listed {
-            Ok(content) => acquire(&content).await,
-            Err(error) => Err(error),
-        };
-        let lease = match (newest, cached) {
-            (Err(error), Some(content)) if error.allows_copy() || matches!(error, Error::NoRoom { .. }) => {
-                tracing::warn!(
-                    event = "present_version_used",
-                    model = model.name,
-                    error = error_chain(&error),
-                    "using the node's cached version; hint: restart the driver to load a newer one"
-                );
-                acquire(&content).await?
+        let lease = match (acquire(&content).await, cached) {
+            (Err(error @ Error::NoRoom { .. }), Some(cached)) => {
+                warn_about_copy(&error);
+                acquire(&cached).await?
             }
-            (newest, _) => newest?,
+            (acquired, _) => acquired?,
         };
 
         self.with_state(model, |state| state.chosen = Some((source.clone(), lease.record().content)));

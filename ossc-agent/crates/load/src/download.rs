@@ -28,10 +28,11 @@ use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::listing::Listing;
 use crate::other_users;
-use crate::plan::{Plan, Purpose, plan_from};
+use crate::plan::{Place, Plan, plan_from};
 use crate::start::start;
 pub use crate::target::Target;
 use crate::trace::LoadTrace;
+use crate::version::Purpose;
 use ossc_modeldir::Error::NoSpace;
 use ossc_spec::LoadSpec;
 
@@ -74,23 +75,28 @@ pub async fn download_from<O: DownloadObserver>(
     // Never restart under a running program, because it is waiting for the files that the first attempt created.
     // Starting the count at the maximum leaves no restarts.
     let mut restarts = if policy.has_running_program { MAX_RESTARTS } else { 0 };
+    let purpose = target.purpose();
     // Whether the download may still give up an update, and use the old version. It does so at most once.
-    let mut may_fall_back = policy.accepts_earlier_version && !policy.has_running_program;
+    let mut may_fall_back = purpose == Purpose::Serve;
 
     loop {
-        let planned = plan_from(answer.take(), spec, Purpose::Download(target), observers.clone());
+        let planned = plan_from(answer.take(), spec, purpose, Place::Download(target), observers.clone());
         let planned = trace.step("list", planned);
         let Some(planned) = unless_ended(observer, &mut demanded, planned).await else {
             // The observer has ended the download. The default result says that the model is not complete.
             return Ok(Download::default());
         };
-        let mut plan = planned.inspect_err(|error| {
-            // An earlier load that was killed may have left the branch in a hub's cache pointing to the new commit.
-            // That commit is refused now, so call `release`, which points the branch back to the old commit.
-            if let Error::IncompleteUpdate { .. } = error {
-                Destination::of(spec).release(None);
+        let mut plan = match planned {
+            Ok(plan) => plan,
+            // A killed update may have left the branch of a hub's cache at its incomplete commit. The earlier commit is
+            // a copy again once the branch points back to it.
+            Err(error) if Destination::of(spec).withdraw_killed_update(spec) && may_fall_back => {
+                may_fall_back = false;
+                answer = Some(SourceAnswer::Failed(error));
+                continue;
             }
-        })?;
+            Err(error) => return Err(error),
+        };
         offer_plan_to_observer(observer, &mut plan).await?;
 
         let destination = plan.destination.clone();
@@ -127,7 +133,9 @@ pub async fn download_from<O: DownloadObserver>(
                     }
                     // The source was overwritten during the update. The next plan falls back to the old version, as it
                     // does for a source that is incomplete from the beginning.
-                    Err(error @ Error::IncompleteUpdate { .. }) if may_fall_back => {
+                    Err(error @ Error::IncompleteUpdate { .. })
+                        if may_fall_back && !policy.has_running_program =>
+                    {
                         may_fall_back = false;
                         answer = Some(SourceAnswer::Failed(error));
                         continue;

@@ -17,8 +17,8 @@ pub enum Error {
     /// The store refused a request or cannot be reached.
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),
-    /// The listing took too long for a program that is waiting to start.
-    #[error("listing {url} timed out after {seconds} s")]
+    /// The source was silent for its request timeout.
+    #[error("listing {url} timed out after {seconds} s; hint: if the store is only slow, raise --request-timeout")]
     ListingTimeout { url: String, seconds: u64 },
     /// An operator cancelled the load before its files were created.
     #[error("the load was cancelled; hint: start again to resume it")]
@@ -137,6 +137,18 @@ pub enum Error {
     /// The operating system refused something that should always work.
     #[error(transparent)]
     System(#[from] ossc_sys::Error),
+}
+
+impl Error {
+    /// Whether the same start may succeed later without any change, for example once the network is up.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::Origin(error) => error.is_retryable(),
+            Self::ListingTimeout { .. } => true,
+            _ => false,
+        }
+    }
 }
 
 /// Maps each shared kind of error to this crate's own variant, so that callers need to match on only one variant.

@@ -56,14 +56,16 @@ pub use self::error::Error;
 pub use self::handle::{Load, LoadEvent};
 pub use self::layout::{count_unverified, unverified_note};
 pub use self::listing::Listing;
+pub use self::local_files::use_local_files;
 pub use self::memory_load::may_need_library;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;
-pub use self::plan::{Agent, CachedVersions, Plan, Purpose, plan, plan_from};
+pub use self::plan::{Agent, CachedVersions, Place, Plan, current_listing, plan, plan_from};
 pub use self::runtime::runtime;
 pub use self::start::{Readers, start};
 pub use self::trace::LoadTrace;
 pub use self::unpack::{LayerStreams, UnpackMonitor};
+pub use self::version::Purpose;
 pub use ossc_spec::LoadSpec;
 
 #[cfg(test)]

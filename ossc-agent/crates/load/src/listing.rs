@@ -11,7 +11,7 @@ mod checksums;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -19,7 +19,7 @@ pub use self::checksums::head_objects;
 pub(crate) use self::checksums::{MAX_PARALLEL_REQUESTS, add_checksums};
 use crate::answer::SavedListing;
 use crate::destination::Destination;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::other_users::has_earlier_weights;
 use ossc_base::{ByteSize, Object, millis, total_size};
 use ossc_hub_cache::HubFiles;
@@ -146,21 +146,13 @@ pub(crate) async fn ask_source(
     // Only a distant store gets the maximum, but `connect_if_distant` ignores the number for any other store.
     let planned = *connections.end();
     let began = Instant::now();
-    let ask = async {
-        let mut listing = client.list_and_connect(connections).await?;
-        if !listing.objects.iter().any(Object::is_layer) {
-            // Leave out the files that the program will not read.
-            HubFiles::exclude_unread(spec, client, &mut listing).await?;
-        }
-        Ok::<_, Error>(listing)
-    };
+    let mut listing = client.list_and_connect(connections).await?;
+    if !listing.objects.iter().any(Object::is_layer) {
+        // Leave out the files that the program will not read.
+        HubFiles::exclude_unread(spec, client, &mut listing).await?;
+    }
 
-    let timeout = spec.wait_mode.policy().listing_timeout.unwrap_or(Duration::MAX);
-    let timed_out = |_| Error::ListingTimeout { url: spec.url(), seconds: timeout.as_secs() };
-    // The first `?` is for the timeout, and the second for a failed listing.
-    let ossc_origin::Listing { objects, excluded, .. } =
-        tokio::time::timeout(timeout, ask).await.map_err(timed_out)??;
-
+    let ossc_origin::Listing { objects, excluded, .. } = listing;
     let listed = SavedListing { objects, excluded, client: client.save(), took: began.elapsed() };
     if preconnect == Preconnect::ForLoad {
         connect_if_distant(spec, client, &listed, planned);

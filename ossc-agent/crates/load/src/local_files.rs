@@ -8,57 +8,58 @@ use std::collections::HashSet;
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::other_users::is_unfinished;
-use crate::plan::Plan;
+use crate::recorded;
 use ossc_formats::series_of;
 use ossc_modeldir::{NewFiles, roll_back_update};
+use ossc_spec::LoadSpec;
 
-impl Plan<'_> {
-    /// Carries out a plan for [`Purpose::LocalFiles`](crate::Purpose::LocalFiles) by checking that the files exist.
-    ///
-    /// If an update to a newer version of the model was interrupted, the previous version is restored instead.
-    ///
-    /// # Errors
-    /// If files are missing, and the model is clearly unusable: no file exists, a checkpoint has only some of its
-    /// shards, or an earlier download did not finish.
-    pub fn use_local_files(self) -> Result<()> {
-        // The other destinations are caches of a model hub, which are not checked here.
-        let Destination::Directory(model_dir) = &self.destination else { return Ok(()) };
-        let objects = &self.listing.objects;
+/// Checks that the files of an offline start exist.
+///
+/// If an update to a newer version of the model was interrupted, the previous version is restored instead.
+///
+/// # Errors
+/// If the model is clearly unusable: no file exists, a checkpoint has only some of its shards, or an earlier download
+/// did not finish.
+pub fn use_local_files(spec: &LoadSpec) -> Result<()> {
+    // The client of a hub checks its cache by itself.
+    let Destination::Directory(model_dir) = &Destination::of(spec) else { return Ok(()) };
+    let Some(objects) = recorded::local_objects(spec, model_dir) else {
+        return Err(Error::NothingRecorded { model_dir: model_dir.clone() });
+    };
 
-        match roll_back_update(model_dir, self.spec().key_prefix(), NewFiles::Keep) {
-            // There was nothing to roll back.
-            Ok(false) => {}
-            // Skip the check if the previous version was restored, or if the rollback failed. A rollback fails if
-            // the state directory belongs to another user or to a running update.
-            Ok(true) | Err(_) => return Ok(()),
-        }
-
-        // Check only that the files exist, because a copy of the directory has other inodes, and a user may have edited
-        // a file.
-        let (present, missing): (Vec<_>, Vec<_>) =
-            objects.iter().map(|object| &object.name).partition(|name| model_dir.join(name).exists());
-        // A series is the set of shards of one checkpoint, such as `model-00001-of-00004.safetensors` and its three
-        // siblings. A series is *begun* if at least one of its shards is present.
-        let begun_series: HashSet<_> = present.iter().filter_map(|name| series_of(name)).collect();
-        let is_in_begun_series =
-            |name: &str| series_of(name).is_some_and(|series| begun_series.contains(&series));
-        // Report a missing shard of a begun series if there is one, and otherwise the first missing file.
-        let missing_shard = missing.iter().find(|name| is_in_begun_series(name));
-        let Some(&name) = missing_shard.or(missing.first()) else { return Ok(()) };
-
-        let error = Error::MissingOffline {
-            name: name.clone(),
-            missing: missing.len(),
-            files: objects.len(),
-            model_dir: model_dir.clone(),
-        };
-        let is_unusable = is_in_begun_series(name) || present.is_empty() || is_unfinished(model_dir);
-        if is_unusable {
-            return Err(error);
-        }
-
-        // Only warn: the program may not need the missing files, and it reports a missing file that it does need.
-        tracing::warn!(event = "offline_files_missing", "{error}");
-        Ok(())
+    match roll_back_update(model_dir, spec.key_prefix(), NewFiles::Keep) {
+        // There was nothing to roll back.
+        Ok(false) => {}
+        // Skip the check if the previous version was restored, or if the rollback failed. A rollback fails if
+        // the state directory belongs to another user or to a running update.
+        Ok(true) | Err(_) => return Ok(()),
     }
+
+    // Check only that the files exist, because a copy of the directory has other inodes, and a user may have edited
+    // a file.
+    let (present, missing): (Vec<_>, Vec<_>) =
+        objects.iter().map(|object| &object.name).partition(|name| model_dir.join(name).exists());
+    // A series is the set of shards of one checkpoint, such as `model-00001-of-00004.safetensors` and its three
+    // siblings. A series is *begun* if at least one of its shards is present.
+    let begun_series: HashSet<_> = present.iter().filter_map(|name| series_of(name)).collect();
+    let is_in_begun_series =
+        |name: &str| series_of(name).is_some_and(|series| begun_series.contains(&series));
+    // Report a missing shard of a begun series if there is one, and otherwise the first missing file.
+    let missing_shard = missing.iter().find(|name| is_in_begun_series(name));
+    let Some(&name) = missing_shard.or(missing.first()) else { return Ok(()) };
+
+    let error = Error::MissingOffline {
+        name: name.clone(),
+        missing: missing.len(),
+        files: objects.len(),
+        model_dir: model_dir.clone(),
+    };
+    let is_unusable = is_in_begun_series(name) || present.is_empty() || is_unfinished(model_dir);
+    if is_unusable {
+        return Err(error);
+    }
+
+    // Only warn: the program may not need the missing files, and it reports a missing file that it does need.
+    tracing::warn!(event = "offline_files_missing", "{error}");
+    Ok(())
 }

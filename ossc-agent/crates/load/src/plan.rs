@@ -1,16 +1,9 @@
 //! Plans a load: chooses the version of the model, and where its files go.
 //!
-//! A *start* is one attempt to provide a model to a program. Normally a start loads the version that the *source* (a
-//! bucket or a model hub) has now. But the source may be down, or may be in the middle of an upload. The start may then
-//! fall back to a complete local copy. The plan's *basis* says why its version was chosen.
+//! A *start* is one attempt to provide a model to a program. [`plan`] asks the source and reads the records of earlier
+//! loads, lets the module `version` choose between the two, and writes nothing. The module `start` carries out the plan.
 //!
-//! A start may need several plans. Once programs have been given a version, that version is *pinned*, and the later
-//! plans must not choose another.
-//!
-//! [`plan`] queries the source, reads the records of earlier loads, and writes nothing. The module `version` chooses
-//! between the source's version and a local copy, and the module `start` carries out the plan.
-//!
-//! The launcher (the `run` process that the user starts) makes the first plan. It passes the source's answer on to the
+//! A start may need several plans. The launcher of `run` makes the first, and passes the source's answer on to the
 //! process that loads, so that the source is not asked twice ([`plan_from`]).
 
 use std::cell::RefCell;
@@ -27,50 +20,29 @@ use crate::listing::{self, Listing, Preconnect};
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
-use crate::version::{self, Basis, Choice, Rules, SilenceLimit};
+use crate::version::{self, Basis, Choice, Purpose};
 use ossc_base::{Object, error_chain, version_of};
 use ossc_origin::{Client, Observers};
-use ossc_spec::{HubClient, LoadSpec, WaitMode};
+use ossc_spec::{HubClient, LoadSpec};
 
-/// What a plan is made for.
+/// Where the files of a plan are.
 #[derive(Debug, Clone, Copy)]
-pub enum Purpose<'a> {
-    /// A load that makes only complete files visible.
+pub enum Place<'a> {
+    /// At the target of a download, which makes only complete files visible.
     Download(Target),
-    /// The preview of a download.
-    DryRun(Target),
-    /// A load whose files are visible at once. The gate (a fanotify listener) blocks readers until their bytes have
-    /// arrived.
+    /// With an agent, which makes the files visible at once, and blocks their readers until the bytes have arrived.
     Agent(Agent<'a>),
-    /// A program shares the files that an agent of another process already serves. The plan checks that these files
-    /// match the source's version.
-    Join,
-    /// The user's cache needs to know which version a URL has. The cache keeps a model directory for each version, so
-    /// the directory is not known yet.
+    /// In the user's cache, which has a model directory for each version. The directory is not known yet.
     Cache(&'a dyn CachedVersions),
-    /// A comparison of local files with the source.
-    Comparison,
-    /// The launcher of `run` chooses how its program starts.
-    ///
-    /// Such a plan does not check whether the source's new version has all the files of a model. The load that follows
-    /// makes that check, and logs why it falls back to a copy.
-    Launch,
-    /// A program reads the files already in its directory, offline and without an agent.
-    LocalFiles,
 }
 
-/// The facts about an agent that affect its plan. An agent is the process that serves files while it loads them.
+/// The facts about an agent that affect its plan.
 #[derive(Debug, Clone, Copy)]
 pub struct Agent<'a> {
     /// Where programs find the files.
     pub destination: &'a Destination,
     /// Whether this agent takes over an unfinished load, whose readers a keeper process has kept blocked.
     pub is_takeover: bool,
-    /// Whether a service manager runs the agent. In that case, no user would see its error.
-    pub is_service: bool,
-    /// Whether the agent exits when its load ends. Its exit status must then tell whether the source's version is
-    /// loaded.
-    pub is_one_shot: bool,
 }
 
 /// The model directories that a cache holds for one URL.
@@ -116,7 +88,8 @@ pub(crate) struct Rollback {
 #[derive(Debug, Clone)]
 pub(crate) struct Planner<'a> {
     pub(crate) spec: &'a LoadSpec,
-    pub(crate) purpose: Purpose<'a>,
+    pub(crate) purpose: Purpose,
+    pub(crate) place: Place<'a>,
     pub(crate) client: Client,
     pub(crate) observers: Observers,
     pub(crate) started: Instant,
@@ -135,8 +108,13 @@ struct Candidate {
 ///
 /// # Errors
 /// If the source offers no version that the purpose accepts, and there is no copy to fall back to.
-pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Observers) -> Result<Plan<'a>> {
-    plan_from(None, spec, purpose, observers).await
+pub async fn plan<'a>(
+    spec: &'a LoadSpec,
+    purpose: Purpose,
+    place: Place<'a>,
+    observers: Observers,
+) -> Result<Plan<'a>> {
+    plan_from(None, spec, purpose, place, observers).await
 }
 
 /// Like [`plan`], but does not ask the source if `answer` holds the source's response to an earlier plan.
@@ -144,18 +122,19 @@ pub async fn plan<'a>(spec: &'a LoadSpec, purpose: Purpose<'a>, observers: Obser
 /// # Errors
 /// As for [`plan`].
 pub async fn plan_from<'a>(
-    answer: Option<SourceAnswer>,
+    mut answer: Option<SourceAnswer>,
     spec: &'a LoadSpec,
-    purpose: Purpose<'a>,
+    purpose: Purpose,
+    place: Place<'a>,
     observers: Observers,
 ) -> Result<Plan<'a>> {
     let started = Instant::now();
-    let client = match purpose {
-        // Create a client without sources, because a container image for offline use may lack root certificates.
-        Purpose::LocalFiles => Client::for_sources([], observers.clone())?,
-        _ => listing::connect(spec, observers.clone())?,
-    };
-    let planner = Planner { spec, purpose, client, observers, started };
+    let client = listing::connect(spec, observers.clone())?;
+    let planner = Planner { spec, purpose, place, client, observers, started };
+
+    // A source that was silent for an earlier plan counts as down at once. Without a copy, it is asked again.
+    let is_timeout = |answer: &mut _| matches!(answer, SourceAnswer::Failed(Error::ListingTimeout { .. }));
+    let was_silent = answer.take_if(is_timeout).is_some();
 
     // `ask` stores the source's listing here as soon as it arrives, so that `silence` and `find_copy` can see it.
     let arrived_listing = RefCell::new(None);
@@ -166,14 +145,16 @@ pub async fn plan_from<'a>(
 
         let listing = listing::select_missing(spec, &planner.client, listed).await?;
         planner.check_pinned(&listing)?;
-        planner.check_update(planner.place(listing).await?).await
+        planner.check_update(planner.locate(listing).await?).await
     });
     let silence = async {
-        let time = version::silence(spec, &planner.client, planner.rules().silence_limit).await;
-        // This future is the timeout for `ask`: it finishes when the source has been silent for long enough to count as
-        // an outage. Once the listing has arrived, the timeout no longer applies, so the future waits forever. `ask`
-        // may then still be reading index files to check an update, which may take longer.
-        if arrived_listing.borrow().is_some() { pending().await } else { time }
+        if !was_silent {
+            version::silence(spec, &planner.client).await;
+        }
+        // After the listing, `ask` may still read a large index, whose body does not count as an answer.
+        if arrived_listing.borrow().is_some() {
+            pending::<()>().await;
+        }
     };
     let find_copy = |basis| match &*arrived_listing.borrow() {
         Some(listed) => planner.find_copy(basis, &listed.excluded).map(|copy| {
@@ -185,22 +166,43 @@ pub async fn plan_from<'a>(
         }),
         None => planner.find_copy(basis, &[]),
     };
+    let mut choice = version::choose(spec, purpose, ask, silence, find_copy).await?;
 
-    let mut choice = version::choose(spec, planner.rules(), ask, silence, find_copy).await?;
-    // Keep the source's answer if another plan will follow, so that the next plan need not ask again. The launcher
-    // passes on even a failure.
+    // A plan that starts no load keeps the source's answer for the plan that does, and leaves any warning to it.
     let listed = arrived_listing.take().map(SourceAnswer::Listed);
-    let answer = match purpose {
-        Purpose::Launch => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
-        Purpose::Cache(_) if choice.basis == Basis::Current => listed,
+    let answer = match (purpose, place) {
+        (Purpose::Inspect, _) => listed.or(choice.cause.take().map(SourceAnswer::Failed)),
+        (_, Place::Cache(_)) if choice.basis == Basis::Current => listed,
         _ => None,
     };
 
     let plan = Plan { answer, ..planner.adopt(choice) };
-    if let Purpose::Download(_) | Purpose::DryRun(_) | Purpose::Agent(_) = purpose {
+    if plan.planner.starts_load() {
         plan.listing.log(&plan.destination, started);
     }
     Ok(plan)
+}
+
+/// Lists the source's current version, for a comparison with files that another process serves.
+///
+/// Returns `None` if the source does not provide a whole model. That is only a warning: the other process has made the
+/// start, and may have credentials or a route that this process lacks.
+pub async fn current_listing(
+    answer: Option<SourceAnswer>,
+    spec: &LoadSpec,
+    observers: Observers,
+) -> Option<Listing> {
+    if spec.offline {
+        return None;
+    }
+
+    let listed = async {
+        let place = Place::Download(Target::ModelDir);
+        let plan = plan_from(answer, spec, Purpose::Inspect, place, observers).await?;
+        update::check(spec, &plan.destination, plan.client(), &plan.listing, Loader::Beside).await?;
+        Ok::<_, Error>((plan.basis == Basis::Current).then_some(plan.listing))
+    };
+    listed.await.inspect_err(version::warn_about_copy).ok()?
 }
 
 impl<'a> Plan<'a> {
@@ -213,8 +215,9 @@ impl<'a> Plan<'a> {
     pub fn for_version(spec: &'a LoadSpec, listed: &SavedListing) -> Result<Self> {
         let observers = Observers::default();
         let client = Client::for_sources([], observers.clone())?;
-        let purpose = Purpose::Launch;
-        let planner = Planner { spec, purpose, client, observers, started: Instant::now() };
+        let place = Place::Download(Target::ModelDir);
+        let started = Instant::now();
+        let planner = Planner { spec, purpose: Purpose::Inspect, place, client, observers, started };
 
         let listing = Listing {
             objects: listed.objects.clone(),
@@ -283,11 +286,9 @@ impl<'a> Plan<'a> {
             planner.check_update(Candidate { listing, destination, needs_rollback: false }).await
         });
 
-        // Clearing `is_in_use` rules out a fallback to the pinned version. The pinned version is the one that is being
-        // unpacked here, so it cannot help if unpacking fails.
-        let rules = Rules { is_in_use: false, ..planner.rules() };
-        let find_copy = |basis| planner.find_copy(basis, &[]);
-        let mut choice = version::choose(planner.spec, rules, ask, pending(), find_copy).await?;
+        // The pinned version is the one that is being unpacked here, so it cannot help if unpacking fails.
+        let find_copy = |basis| if basis == Basis::Pinned { Ok(None) } else { planner.find_copy(basis, &[]) };
+        let mut choice = version::choose(planner.spec, planner.purpose, ask, pending(), find_copy).await?;
         // If the source's files were accepted, the original reason for choosing this version still holds.
         if choice.basis == Basis::Current {
             choice.basis = basis;
@@ -309,78 +310,21 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the rules that say when this plan may fall back to a local copy.
-    fn rules(&self) -> Rules {
-        let spec = self.spec;
-        let policy = spec.wait_mode.policy();
-        let strict = Rules::default();
-        let lenient = Rules {
-            accepts_outage: true,
-            accepts_empty_source: true,
-            accepts_incomplete_source: true,
-            ..strict
-        };
-
-        let rules = match self.purpose {
-            // The purposes that return at once ignore the setting `offline`, which is applied below.
-            Purpose::DryRun(_) | Purpose::Comparison => return strict,
-            Purpose::LocalFiles => return Rules { is_offline: true, ..strict },
-            Purpose::Join => return Rules { is_in_use: true, ..strict },
-            // The agent serves a Kubernetes volume, whose pods may already be using the chosen version.
-            Purpose::Agent(_) if spec.volume.is_some() => Rules { is_in_use: true, ..strict },
-            Purpose::Agent(agent) if policy.accepts_earlier_version => {
-                Rules { accepts_temporary_refusal: self.relies_on_copy(agent), ..lenient }
-            }
-            Purpose::Cache(_) => lenient,
-            // The way in which the program is started allows an earlier version while the source is down.
-            _ if policy.accepts_earlier_version => lenient,
-            Purpose::Launch => strict,
-            Purpose::Download(Target::Cache) => {
-                Rules { accepts_outage: true, silence_limit: SilenceLimit::RequestTimeout, ..strict }
-            }
-            // This download does not fall back during an outage. The program's own hub client, such as
-            // `huggingface_hub`, then finds its cached copy without ossc.
-            Purpose::Download(_) => {
-                Rules { accepts_incomplete_source: policy.client != HubClient::None, ..strict }
-            }
-            Purpose::Agent(agent) => Rules {
-                accepts_outage: self.relies_on_copy(agent),
-                accepts_temporary_refusal: self.relies_on_copy(agent),
-                accepts_incomplete_source: !agent.is_one_shot,
-                silence_limit: match spec.wait_mode {
-                    WaitMode::Service => SilenceLimit::RequestTimeout,
-                    _ => SilenceLimit::Short,
-                },
-                ..strict
-            },
-        };
-
-        // `WaitMode::User` stands for the `download` command, which has no offline mode. `spec.offline` may still be
-        // set, because the command reads the same configuration file as the node's agent. So ignore the setting there.
-        Rules { is_offline: spec.offline && spec.wait_mode != WaitMode::User, ..rules }
+    /// Whether this process goes on to download the files of the plan.
+    fn starts_load(&self) -> bool {
+        self.purpose != Purpose::Inspect && !matches!(self.place, Place::Cache(_))
     }
 
-    /// Whether an agent falls back to its complete copy after any retryable error.
-    ///
-    /// An agent that runs as a service falls back, because no user would see its error. An agent with `--copy-dir` or a
-    /// hub cache also falls back, because the purpose of those directories is to keep a model for later starts.
-    fn relies_on_copy(&self, agent: Agent<'_>) -> bool {
-        agent.is_service || self.spec.copy_dir.is_some() || self.spec.hub_cache.is_some()
-    }
-
-    /// Whether to open connections in advance. That helps only if this process goes on to download the files.
     fn preconnect(&self) -> Preconnect {
-        match self.purpose {
-            Purpose::Download(_) | Purpose::Agent(_) => Preconnect::ForLoad,
-            _ => Preconnect::None,
-        }
+        if self.starts_load() { Preconnect::ForLoad } else { Preconnect::None }
     }
 
-    /// The default destination. A download's `Target`, or the user's cache, may choose another.
+    /// The destination, as far as it is known without a listing.
     fn destination(&self) -> Destination {
-        match self.purpose {
-            Purpose::Agent(agent) => agent.destination.clone(),
-            _ => Destination::of(self.spec),
+        match self.place {
+            Place::Download(target) => target::resolve_existing(self.spec, target),
+            Place::Agent(agent) => agent.destination.clone(),
+            Place::Cache(_) => Destination::of(self.spec),
         }
     }
 
@@ -410,28 +354,27 @@ impl<'a> Planner<'a> {
 
     /// Finds the destination of a listing. If image layers were already unpacked there, the returned listing names
     /// their files in place of the layers.
-    async fn place(&self, mut listing: Listing) -> Result<Candidate> {
+    async fn locate(&self, mut listing: Listing) -> Result<Candidate> {
         let spec = self.spec;
         let client = &self.client;
-        let destination = match self.purpose {
-            Purpose::Download(target) | Purpose::DryRun(target) => {
-                // Add a repository's auxiliary files, such as `.gitattributes`, only for the `download` command
-                // (`WaitMode::User`). Under a program, the program's own hub client fetches such files if it needs
-                // them.
-                if spec.wait_mode == WaitMode::User
+        let destination = match self.place {
+            Place::Download(target) => {
+                // Only the command `download` adds a repository's auxiliary files, such as `.gitattributes`. A program's
+                // own hub client fetches such files if it needs them.
+                if target != Target::ModelDir
                     && let Some(hub) = &mut listing.hub
                 {
                     hub.add_tool_files(spec, &mut listing.objects, &mut listing.excluded);
                 }
                 target::resolve(spec, target, &mut listing.objects)
             }
-            _ => self.destination(),
+            Place::Agent(_) | Place::Cache(_) => self.destination(),
         };
 
         // List the source again, this time with the indexes of the layers that are already unpacked in the destination.
         // An index names the files in a layer. The user's cache skips this step, because it identifies a version by the
         // layers themselves.
-        if listing.has_layers() && !matches!(self.purpose, Purpose::Cache(_)) {
+        if listing.has_layers() && !matches!(self.place, Place::Cache(_)) {
             let layered_version = Some(version_of(&listing.objects));
             listing::use_layer_indexes(client, destination.model_dir());
             listing =
@@ -445,24 +388,25 @@ impl<'a> Planner<'a> {
         let Candidate { listing, destination, .. } = &candidate;
         // `shared_dir` is the destination if other models may be in it too. That cannot happen in the user's cache,
         // which gives each URL a directory of its own.
-        let shared_dir = match self.purpose {
-            Purpose::Cache(_) => None,
+        let shared_dir = match self.place {
+            Place::Cache(_) => None,
             _ => Some(destination.model_dir()),
         };
         // An adapter, such as LoRA weights, needs its base model in the source or in the directory.
         base_model::check(self.spec, &self.client, listing, shared_dir)?;
 
-        let loader = match self.purpose {
-            Purpose::DryRun(_) | Purpose::Comparison | Purpose::Launch | Purpose::LocalFiles => {
-                return Ok(candidate);
-            }
-            Purpose::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
-            Purpose::Download(_) | Purpose::Agent(_) => Loader::InPlace,
-            Purpose::Join | Purpose::Cache(_) => Loader::Beside,
+        if self.purpose == Purpose::Inspect {
+            return Ok(candidate);
+        }
+
+        let loader = match self.place {
+            Place::Agent(Agent { is_takeover: true, .. }) => Loader::Takeover,
+            Place::Download(_) | Place::Agent(_) => Loader::InPlace,
+            Place::Cache(_) => Loader::Beside,
         };
         // Normally the update replaces the model in the destination. In the user's cache, it replaces the directories
         // of earlier versions instead, and the rest of this function checks each of those.
-        let Purpose::Cache(cache) = self.purpose else {
+        let Place::Cache(cache) = self.place else {
             update::check(self.spec, destination, &self.client, listing, loader).await?;
             return Ok(candidate);
         };
@@ -481,25 +425,26 @@ impl<'a> Planner<'a> {
     fn find_copy(&self, basis: Basis, excluded: &[Object]) -> Result<Option<Candidate>> {
         let spec = self.spec;
         let destination = self.destination();
-        let is_takeover = matches!(self.purpose, Purpose::Agent(agent) if agent.is_takeover);
+        let is_takeover = matches!(self.place, Place::Agent(agent) if agent.is_takeover);
+        // No record tells whether a snapshot is whole that the hub's client has fetched. A download reports only
+        // what it knows to be whole, unless the client of its program judges the snapshot.
+        let needs_record = destination.cache().is_some()
+            && matches!(self.place, Place::Download(_))
+            && spec.hub_client() == HubClient::None;
 
-        let listing = match (self.purpose, basis) {
+        let listing = match (self.place, basis) {
             // `Basis::Immutable` means that the URL names a fixed version, such as a commit. A commit cannot change, so
             // an agent uses its recorded files without asking the source. A download asks the source even for a commit,
             // because its patterns may select other files than the earlier load did.
-            (Purpose::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
+            (Place::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
             (_, Basis::Immutable | Basis::Current) => None,
-            (Purpose::Cache(cache), _) => {
+            (Place::Cache(cache), _) => {
                 return Ok(cache.newest_complete(basis).map(|(model_dir, objects)| Candidate {
                     listing: Listing::recorded(objects),
                     destination: Destination::Directory(model_dir),
                     needs_rollback: false,
                 }));
             }
-            (Purpose::LocalFiles, _) => recorded::local_listing(spec, &destination),
-            // Return an empty listing. The agent that serves the files knows the objects, and this user may be unable
-            // to read that agent's records.
-            (Purpose::Join, _) => Some(Listing::recorded(Vec::new())),
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
                 recorded::complete_listing(spec, &destination)?
             }
@@ -516,16 +461,16 @@ impl<'a> Planner<'a> {
                     needs_rollback: true,
                 }));
             }
-            // A snapshot is the folder of one commit in a hub cache. Accept only a snapshot that ossc has loaded and
-            // recorded. If the hub's client fetched the snapshot, no record tells whether it is whole.
-            (Purpose::Download(Target::Cache), _) => {
-                // Only a listing with `hub` describes a snapshot.
-                recorded::complete_listing(spec, &destination)?.filter(|listing| listing.hub.is_some())
+            // An agent finds out whether the files are complete when it opens them, and an inspection reports that.
+            (_, Basis::Offline) if self.purpose == Purpose::Inspect || matches!(self.place, Place::Agent(_)) => {
+                Some(recorded::listing(spec, &destination)?)
             }
-            // Do not check here whether the files are complete. The load finds that out when it opens them.
-            (_, Basis::Offline) => Some(recorded::listing(spec, &destination)?),
-            (_, Basis::Outage | Basis::IncompleteSource) => recorded::complete_listing(spec, &destination)?,
+            (_, Basis::Offline | Basis::Outage | Basis::IncompleteSource) => {
+                recorded::complete_listing(spec, &destination)?
+            }
         };
+
+        let listing = listing.filter(|listing| listing.hub.is_some() || !needs_record);
         Ok(listing.map(|listing| Candidate { listing, destination, needs_rollback: false }))
     }
 
@@ -551,18 +496,11 @@ impl<'a> Planner<'a> {
     /// Logs why the start uses a version other than the source's.
     fn log_copy(&self, basis: Basis, cause: &Error) {
         let spec = self.spec;
-        let error = error_chain(cause);
 
         match basis {
-            // This process could not compare the files with the source. That is only a warning, because the agent that
-            // serves the files may have credentials or a network route that this process lacks.
-            Basis::Pinned if matches!(self.purpose, Purpose::Join) => tracing::warn!(
-                event = "recorded_model_used",
-                "using the model that is already loaded, without comparing it with its source: {error}"
-            ),
             Basis::Pinned if spec.volume.is_some() => tracing::warn!(
                 event = "recorded_version_kept",
-                reason = error,
+                reason = error_chain(cause),
                 "continuing with the version that the pods are using"
             ),
             Basis::Pinned if spec.hub_client() == HubClient::Offline => tracing::warn!(
@@ -571,27 +509,7 @@ impl<'a> Planner<'a> {
                  hint: run `ossc-agent download {}` to load it",
                 spec.url()
             ),
-            Basis::Outage
-                if matches!(self.purpose, Purpose::Agent(_))
-                    && !spec.wait_mode.policy().accepts_earlier_version =>
-            {
-                tracing::warn!(
-                    event = "recorded_model_used",
-                    error,
-                    "cannot list the source; using the complete model of an earlier load; \
-                     hint: start again to load a newer one"
-                );
-            }
-            Basis::Outage => {
-                tracing::warn!(
-                    event = "recorded_model_used",
-                    "using the complete model of an earlier load: {error}"
-                );
-            }
-            Basis::IncompleteSource => tracing::warn!(
-                event = "incomplete_update_skipped",
-                "using the complete model of an earlier load: {error}"
-            ),
+            Basis::Outage | Basis::IncompleteSource => version::warn_about_copy(cause),
             Basis::Current | Basis::Offline | Basis::Immutable | Basis::Pinned => {}
         }
     }

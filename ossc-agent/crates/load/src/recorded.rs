@@ -147,11 +147,9 @@ pub(crate) fn listing(spec: &LoadSpec, destination: &Destination) -> Result<List
 
 /// Lists the files for a program that runs offline, from the records of earlier loads of this URL.
 ///
-/// Returns `None` if the directory is empty, or if its records describe another model. Returns an empty listing if
-/// there is nothing for ossc to check: another program filled the directory, or the destination is a hub's cache,
-/// which the hub's client checks by itself.
-pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Option<Listing> {
-    let Destination::Directory(model_dir) = destination else { return Some(Listing::recorded(Vec::new())) };
+/// Returns `None` if the directory is empty, or if its records describe another model. Returns no objects if another
+/// program filled the directory, so that there is nothing for ossc to check.
+pub(crate) fn local_objects(spec: &LoadSpec, model_dir: &Path) -> Option<Vec<Object>> {
     let objects = objects(spec, model_dir, None).unwrap_or_default();
     let loaded = loaded_files(model_dir, &locations(spec), &objects).unwrap_or_default();
     // `is_in_scope` marks the files that belong to this load: a download would remove them if the source dropped them.
@@ -164,7 +162,7 @@ pub(crate) fn local_listing(spec: &LoadSpec, destination: &Destination) -> Optio
     }
 
     let is_usable = has_own_files || is_filled_by_other_program;
-    is_usable.then(|| Listing::recorded(objects))
+    is_usable.then_some(objects)
 }
 
 /// The objects that an earlier load of the same URL recorded, in the model directory or else in its disk copy.

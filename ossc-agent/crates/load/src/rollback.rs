@@ -15,7 +15,7 @@ use ossc_modeldir::{ModelFiles, NewFiles, has_placeholders, loaded_files, roll_b
 use ossc_spec::LoadSpec;
 
 use crate::destination::Destination;
-use crate::listing;
+use crate::{listing, other_users};
 
 /// The value that stands for a reader's process ID if that ID is unknown, for example in another PID namespace. Such a
 /// reader always counts as alive.
@@ -120,6 +120,18 @@ impl Destination {
                 log_failure(roll_back_update(self.model_dir(), spec.key_prefix(), NewFiles::Keep).map(drop))
             }
         }
+    }
+
+    /// Points the branch of a hub's cache back to its earlier commit, if a killed update has left it at an incomplete
+    /// one. Returns whether the branch has moved.
+    pub(crate) fn withdraw_killed_update(&self, spec: &LoadSpec) -> bool {
+        let Some(commit) = self.version() else { return false };
+        if ossc_modeldir::is_locked(self.model_dir()) || !other_users::is_writable(self.model_dir()) {
+            return false;
+        }
+
+        self.withdraw_load(spec, None);
+        self.version().is_some_and(|restored| restored != commit)
     }
 
     /// Restores the version before an abandoned update, and discards the files of the update.

@@ -14,7 +14,9 @@ use std::fs::File;
 use crate::destination::Destination;
 use crate::error::Result;
 use crate::listing::Listing;
-use crate::plan::{Purpose, plan};
+use crate::plan::{Place, plan};
+use crate::target::Target;
+use crate::version::Purpose;
 use crate::{peer_bridge, recorded};
 use ossc_base::{BlockSize, Layout, Object, total_size};
 use ossc_modeldir::{Condition, FileRecord, UsageLock};
@@ -38,15 +40,11 @@ impl<'a> Seed<'a> {
             return Ok(Self { spec, listing: None });
         }
 
-        // Ask the hub for the list of files. Offline, or if the request fails, use the records of an earlier load.
-        let planned = if spec.offline {
-            None
-        } else {
-            plan(spec, Purpose::Comparison, Observers::default()).await.ok()
-        };
-        let listing = match planned {
-            Some(plan) => plan.listing,
-            None => recorded::listing(spec, &Destination::of(spec))?,
+        // If the hub does not list the files, use the records of an earlier load.
+        let place = Place::Download(Target::ModelDir);
+        let listing = match plan(spec, Purpose::Inspect, place, Observers::default()).await {
+            Ok(plan) => plan.listing,
+            Err(_) => recorded::listing(spec, &Destination::of(spec))?,
         };
         Ok(Self { spec, listing: Some(listing) })
     }

@@ -22,7 +22,7 @@ use crate::layout::{FetchOptions, PeerUse, lay_out};
 use crate::listing::{self, Listing};
 use crate::medium::{self, Medium, MemoryFacts};
 use crate::pending_files::IdleTimeouts;
-use crate::plan::{Plan, Planner, Purpose};
+use crate::plan::{Place, Plan, Planner};
 use crate::recorded;
 use crate::unpack::{UnpackMonitor, Unpacker};
 use ossc_modeldir::Error::NoSpace;
@@ -73,7 +73,7 @@ pub async fn start<R: Readers>(
         ControlFlow::Break(complete) => return Ok(ControlFlow::Break(complete)),
     };
 
-    let Planner { spec, purpose, client, observers, started } = plan.planner.clone();
+    let Planner { spec, place, client, observers, started, .. } = plan.planner.clone();
     // Under sudo, the model directory must belong to the user who ran sudo.
     plan.destination.create_for_caller(spec);
     // Ask the source for the checksums of the files that exist already, so that these files can be verified.
@@ -81,7 +81,7 @@ pub async fn start<R: Readers>(
         listing::add_checksums(&client, plan.destination.model_dir(), &mut plan.listing.objects).await?;
     }
 
-    let gating = gating_of(purpose);
+    let gating = gating_of(place);
     let medium = choose_medium(&plan)?;
     let in_memory = medium == Medium::Memory;
     let options = StartOptions { gating, keep_edited: spec.keep_edited, in_memory, ..options };
@@ -101,20 +101,20 @@ pub async fn start<R: Readers>(
     let layout = laid_out?;
 
     let policy = spec.wait_mode.policy();
-    let peers = match purpose {
+    let peers = match place {
         // The load is offline: its list of files comes from the records of an earlier load. The incomplete files are
         // restored from the disk copy (the copy that is kept of a model in memory). Neither the source nor other nodes
         // (peers) are asked, because the network may be down.
-        Purpose::Agent(_) if is_recorded && must_restore_from_copy(spec, &destination, &layout.stored)? => {
+        Place::Agent(_) if is_recorded && must_restore_from_copy(spec, &destination, &layout.stored)? => {
             PeerUse::Off
         }
-        Purpose::Agent(_) => PeerUse::Required,
+        Place::Agent(_) => PeerUse::Required,
         _ => PeerUse::Optional,
     };
     // The program may have its own download library, such as `huggingface_hub`, which takes over if this load gives up.
     // If such a client is waiting, the load gives up on a stalled source after a timeout that suits the client.
     let has_waiting_client = gating == Gating::Ungated && policy.client.is_online();
-    let is_takeover = matches!(purpose, Purpose::Agent(agent) if agent.is_takeover);
+    let is_takeover = matches!(place, Place::Agent(agent) if agent.is_takeover);
 
     let client_timeout = has_waiting_client.then(|| IdleTimeouts::for_client(spec).within_file);
     let settings = ossc_fetch::Config {
@@ -157,8 +157,8 @@ impl Plan<'_> {
 /// bytes.
 ///
 /// Only the agent, ossc's privileged mode, has a gate.
-fn gating_of(purpose: Purpose<'_>) -> Gating {
-    if let Purpose::Agent(_) = purpose { Gating::Gated } else { Gating::Ungated }
+fn gating_of(place: Place<'_>) -> Gating {
+    if let Place::Agent(_) = place { Gating::Gated } else { Gating::Ungated }
 }
 
 /// Unpacks the layers whose files the destination lacks.
@@ -170,7 +170,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
         return Ok(plan);
     }
 
-    let Planner { spec, purpose, client, .. } = plan.planner.clone();
+    let Planner { spec, place, client, .. } = plan.planner.clone();
     let destination = plan.destination.clone();
     if spec.in_memory && matches!(spec.wait_mode, WaitMode::Preload(_)) && plan.listing.has_layers() {
         tracing::warn!(
@@ -182,7 +182,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
 
     destination.create_for_caller(spec);
     let unpacker =
-        Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(purpose) };
+        Unpacker { spec, client: &client, model_dir: destination.model_dir(), gating: gating_of(place) };
     plan.with_files(async |listing| unpacker.expand(listing, monitor).await).await
 }
 
@@ -190,9 +190,9 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
 ///
 /// Memory is an option only if the program uses ossc's `LD_PRELOAD` library, which hands it the files in memory.
 fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
-    let Planner { spec, purpose, .. } = plan.planner;
+    let Planner { spec, place, .. } = plan.planner;
     // A tmpfs may be larger than the cgroup's memory limit. Fail now, or the kernel would kill the load later.
-    if gating_of(purpose) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
+    if gating_of(place) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {
         MemoryFacts::for_objects(spec, &plan.listing.objects).check_tmpfs()?;
     }
 

@@ -6,13 +6,14 @@
 use std::path::Path;
 
 use crate::destination::Destination;
+use crate::version::Purpose;
 use ossc_base::Object;
 use ossc_spec::LoadSpec;
 
 /// The kind of target that the command line of `download` names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
-    /// The directory in `LoadSpec::files`, taken as it is.
+    /// The directory in `LoadSpec::files`, taken as it is. ossc has chosen it for a program.
     ModelDir,
     /// Like `ModelDir`, but the directory is inside a cache in which `ossc-agent run` finds the model.
     Cache,
@@ -21,6 +22,31 @@ pub enum Target {
     /// No target: a folder named after the model in the current directory. A single object goes directly into the
     /// current directory.
     Unnamed,
+}
+
+impl Target {
+    /// A download serves a program, unless its user tells it to fill a folder.
+    pub(super) fn purpose(self) -> Purpose {
+        match self {
+            Self::ModelDir | Self::Cache => Purpose::Serve,
+            Self::Path | Self::Unnamed => Purpose::Fetch,
+        }
+    }
+}
+
+/// Finds where an earlier download has put its files. Without a listing, only what exists shows whether the URL names a
+/// single object.
+pub(super) fn resolve_existing(spec: &LoadSpec, kind: Target) -> Destination {
+    let as_folder = resolve(spec, kind, &mut []);
+    let path = as_folder.model_dir();
+    let is_single_object = matches!(kind, Target::Path | Target::Unnamed) && path.is_file();
+    if is_single_object { directory_of(path) } else { as_folder }
+}
+
+fn directory_of(file: &Path) -> Destination {
+    // The parent of a bare file name is an empty path, which stands for the current directory.
+    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned())
 }
 
 /// Resolves the destination of a download. If the target is a file, renames the single object to match it.
@@ -44,9 +70,7 @@ pub(super) fn resolve(spec: &LoadSpec, kind: Target, objects: &mut [Object]) -> 
         && let Some(name) = file_name(target, &object.name)
     {
         name.clone_into(&mut object.name);
-        // The parent of a bare file name is an empty path, which stands for the current directory.
-        let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty());
-        return Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned());
+        return directory_of(target);
     }
 
     Destination::of(spec)

@@ -11,11 +11,12 @@ use tempfile::TempDir;
 
 use crate::download::{Download, DownloadObserver, Target, download};
 use crate::version::Basis;
-use crate::{Agent, Destination, End, Error, Load, LoadEvent, LoadSpec, Plan, Purpose, Readers, plan, start};
+use crate::{
+    Agent, Destination, End, Error, Load, LoadEvent, LoadSpec, Place, Plan, Purpose, Readers, plan, start,
+};
 use ossc_base::Object;
 use ossc_modeldir::StartOptions;
 use ossc_origin::{CredentialSource, Observers};
-use ossc_spec::{HubClient, WaitMode};
 
 /// Names of files with their contents.
 type Files<'a> = &'a [(&'a str, &'a str)];
@@ -86,15 +87,14 @@ impl Site {
     }
 
     async fn download(&self, recorder: &mut Recorder) -> Result<Download, Error> {
-        download(&self.spec, Target::ModelDir, recorder, &mut ()).await
+        download(&self.spec, Target::Path, recorder, &mut ()).await
     }
 
     /// Starts a load as an agent does, but without a gate. It fetches only what it is asked for.
     async fn start(&self) -> Load {
         let destination = Destination::of(&self.spec);
-        let agent =
-            Agent { destination: &destination, is_takeover: false, is_service: false, is_one_shot: true };
-        let plan = plan(&self.spec, Purpose::Agent(agent), Observers::default()).await.unwrap();
+        let place = Place::Agent(Agent { destination: &destination, is_takeover: false });
+        let plan = plan(&self.spec, Purpose::Fetch, place, Observers::default()).await.unwrap();
         let ControlFlow::Continue(load) = start(plan, &NoReaders, &mut ()).await.unwrap();
         load.model.publish_all().unwrap();
         load
@@ -239,7 +239,7 @@ async fn a_living_reader_of_an_update_gets_no_file_of_the_old_version() {
 
 #[tokio::test]
 async fn the_plan_for_an_abandoned_update_leaves_its_rollback_to_the_start() {
-    let mut site = Site::before_update(NEW).await;
+    let site = Site::before_update(NEW).await;
     let mut load = site.start().await;
     fetch(&mut load, "config.json").await;
     // This is what a keeper leaves after a kill.
@@ -250,10 +250,11 @@ async fn the_plan_for_an_abandoned_update_leaves_its_rollback_to_the_start() {
     // The fetch threads have the lock until they have ended.
     ossc_modeldir::check_unlocked(&site.spec.files.model_dir, Duration::from_secs(60)).unwrap();
     site.upload(&[]);
-    site.spec.wait_mode = WaitMode::Launcher(HubClient::None);
-    let plan = plan(&site.spec, Purpose::Download(Target::ModelDir), Observers::default()).await.unwrap();
+    let place = Place::Download(Target::ModelDir);
+    let plan = plan(&site.spec, Purpose::Serve, place, Observers::default()).await.unwrap();
     assert_eq!((plan.basis, plan.listing.objects.len()), (Basis::Outage, OLD.len()));
     site.assert_shows(&NEW[..1]);
-    assert!(site.download(&mut Recorder::default()).await.unwrap().is_complete);
+    let served = download(&site.spec, Target::ModelDir, &mut Recorder::default(), &mut ()).await;
+    assert!(served.unwrap().is_complete);
     site.assert_shows(OLD);
 }

@@ -1,32 +1,33 @@
-//! Chooses which version of a model to load.
+//! Decides whether a start gets the source's version, a local copy, or an error.
 //!
-//! Each attempt to provide a model, called a *start*, normally loads the current version from the model's source, such
-//! as a bucket. [`choose`] implements every exception. In these cases a start uses a *copy*, a version that an earlier
-//! load left on this machine:
-//! - The start is offline, or names a version that cannot change. The source is not asked.
-//! - The start is *pinned* to a version that programs were already given, and the source now has another version.
-//! - The source is down, is empty, lacks a part of the model, or sends a refusal that may be temporary (status 401).
-//!   The caller's [`Rules`] say which of these failures allow a copy.
+//! If the source fails, what serves uses its copy, and what fetches fails. Only refused credentials are an error for
+//! both, because they do not pass by themselves, and a copy would hide them. A source that is silent for its request
+//! timeout is down. Offline, the source is not asked.
 //!
-//! Any other refusal, such as rejected credentials, fails the start, unless programs already read the pinned version.
-//!
-//! The callers are the module `plan` and the Kubernetes CSI driver. A caller queries the source, finds the copies, and
-//! logs the result.
+//! [`choose`] is this rule for all entrances. Its callers, the module `plan` and the CSI driver, only know how to ask
+//! the source and where their copies are.
 
 use std::future::pending;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
+use ossc_base::error_chain;
 use ossc_origin::Client;
-use ossc_spec::LoadSpec;
+use ossc_spec::{HubClient, LoadSpec};
 
-/// How long a source may stay silent before a start falls back to a copy.
-///
-/// The value is short enough for the program to start within 10 s. It is long enough for the DNS resolver's retry,
-/// which comes after 5 s (resolv.conf(5)).
-const SILENCE: Duration = Duration::from_secs(7);
+/// What a version is wanted for. This alone decides what a failure of the source means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// To give a program its model. A complete copy stands in for a source that fails.
+    Serve,
+    /// To fill a folder with the source's version. A failure of the source is an error.
+    Fetch,
+    /// To look at the source's version, without a load. A failure of the source is an error.
+    Inspect,
+}
 
 /// Why a start uses its version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +40,7 @@ pub enum Basis {
     Immutable,
     /// Programs were already given this version. The source holds a different version, or did not confirm this one.
     Pinned,
-    /// The source is down, is empty, or temporarily refuses requests, and this version is complete here.
+    /// The source is down or empty, and this version is complete here.
     Outage,
     /// The source lacks some files of the model, and this version is complete here.
     IncompleteSource,
@@ -48,23 +49,20 @@ pub enum Basis {
 /// Why a start cannot use the source's current version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
-    /// The source's version differs from the pinned version.
+    /// The source's version differs from the [pinned](Basis::Pinned) version.
     OtherVersion,
     /// The source is down, is silent, limits requests, or sends a response above its limit.
     Outage,
-    /// The source refuses, but a retry may succeed. Examples are status 401, and a rejection because this machine's
-    /// clock is not set yet.
-    TemporaryRefusal,
     /// The source has no object.
     EmptySource,
-    /// The source lacks some files of the model, such as a part of the weights.
+    /// The source lacks some files of the model, or cannot deliver them.
     IncompleteSource,
-    /// Any other error, such as rejected keys.
+    /// The source refuses the credentials, or the fault lies on this machine, such as in a setting.
     Refusal,
 }
 
 /// An error of a request to the source.
-pub trait SourceError: From<Error> {
+pub trait SourceError: From<Error> + std::error::Error + 'static {
     /// What the error says about the source.
     fn failure(&self) -> Failure;
 }
@@ -74,65 +72,50 @@ impl SourceError for Error {
         match self {
             Self::VersionChanged { .. } | Self::VolumeChanged { .. } => Failure::OtherVersion,
             Self::ListingTimeout { .. } => Failure::Outage,
-            Self::Origin(error) if error.is_outage() => Failure::Outage,
-            Self::Origin(error) if error.is_retryable() => Failure::TemporaryRefusal,
-            Self::Origin(ossc_origin::Error::NoObject { .. }) => Failure::EmptySource,
             Self::IncompleteUpdate { .. } => Failure::IncompleteSource,
+            Self::Origin(error) => failure_of_request(error),
             _ => Failure::Refusal,
         }
     }
 }
 
-/// The cases in which a start may use a version that its source did not confirm.
-///
-/// With the default rules, there is only one such case: the version is pinned, and the source now holds a different
-/// version.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Rules {
-    /// The source must not be asked.
-    pub is_offline: bool,
-    /// Programs read the pinned version already, so that version is kept after any failure.
-    pub is_in_use: bool,
-    /// A complete copy is used during an outage.
-    pub accepts_outage: bool,
-    /// A complete copy is used after a refusal that may be temporary.
-    pub accepts_temporary_refusal: bool,
-    /// A complete copy is used while the source is empty.
-    pub accepts_empty_source: bool,
-    /// A complete copy is used while the source lacks some files of the model.
-    pub accepts_incomplete_source: bool,
-    /// How long a source may stay silent before it counts as down.
-    pub silence_limit: SilenceLimit,
+fn failure_of_request(error: &ossc_origin::Error) -> Failure {
+    use ossc_origin::Error as Origin;
+
+    match error {
+        _ if error.is_outage() => Failure::Outage,
+        Origin::Service(response) if response.status == 401 => Failure::Refusal,
+        // For example, this machine's clock is not set yet.
+        _ if error.is_retryable() => Failure::Outage,
+        Origin::NoObject { .. } => Failure::EmptySource,
+        Origin::Service(response) if response.status == 404 => Failure::EmptySource,
+        Origin::File { source, .. } if source.kind() == ErrorKind::NotFound => Failure::EmptySource,
+        Origin::Changed { .. } | Origin::Listing { .. } | Origin::Unpacked { .. } => {
+            Failure::IncompleteSource
+        }
+        _ => Failure::Refusal,
+    }
 }
 
-/// How long a source may give no answer before a copy takes its place.
-#[derive(Debug, Clone, Copy, Default)]
-pub enum SilenceLimit {
-    /// A few seconds, because a program is waiting to start.
-    #[default]
-    Short,
-    /// The sources' request timeout, but at least as long as `Short`.
-    ///
-    /// This is for callers that would rather wait than miss the current version. A service keeps its version until it
-    /// is restarted, and the purpose of a download is to fetch the current version.
-    RequestTimeout,
-}
-
-impl Rules {
-    /// The basis on which a local copy may be used after this failure. `None` means that the start fails.
-    fn basis_after(self, failure: Failure) -> Option<Basis> {
-        if self.is_in_use {
+impl Purpose {
+    /// The basis on which a local version may be used after this failure. `None` means that the start fails.
+    fn basis_after(self, failure: Failure, spec: &LoadSpec) -> Option<Basis> {
+        // The agent of a volume makes no start of its own. The driver has chosen its version, and pods may be reading.
+        if failure == Failure::OtherVersion || spec.volume.is_some() && self != Self::Inspect {
             return Some(Basis::Pinned);
         }
 
-        match failure {
-            Failure::OtherVersion => Some(Basis::Pinned),
-            Failure::Outage => self.accepts_outage.then_some(Basis::Outage),
-            Failure::TemporaryRefusal => self.accepts_temporary_refusal.then_some(Basis::Outage),
-            Failure::EmptySource => self.accepts_empty_source.then_some(Basis::Outage),
-            Failure::IncompleteSource => self.accepts_incomplete_source.then_some(Basis::IncompleteSource),
-            Failure::Refusal => None,
+        match (self, failure) {
+            (Self::Serve, Failure::Outage | Failure::EmptySource) => Some(Basis::Outage),
+            (Self::Serve, Failure::IncompleteSource) => Some(Basis::IncompleteSource),
+            _ => None,
         }
+    }
+
+    /// Whether requests to a silent source are repeated if there is no copy. Only a load that nothing else can stand in
+    /// for is worth that wait.
+    fn outwaits_silence(self, spec: &LoadSpec) -> bool {
+        self != Self::Inspect && spec.hub_client() == HubClient::None
     }
 }
 
@@ -149,86 +132,85 @@ pub struct Choice<V, E> {
 
 /// Chooses the version of a start.
 ///
-/// `ask` requests the source's version. `silence` is the timeout: it finishes once a silent source counts as down, and
-/// yields the time that it waited. `find_copy` returns the local version that fits a basis.
+/// `ask` requests the source's version. `silence` finishes once the source counts as down, as [`silence`] does.
+/// `find_copy` returns the local version that fits a basis.
 ///
 /// # Errors
 /// - The error of `find_copy`, if it fails before the source is asked.
 /// - `NothingRecorded`, if the start is offline and no copy exists.
-/// - The error of `ask`, if the rules accept no copy, or if `find_copy` then finds none or fails.
+/// - The source's error, if the purpose accepts no copy, or if `find_copy` then finds none or fails.
 pub async fn choose<V, E: SourceError>(
     spec: &LoadSpec,
-    rules: Rules,
+    purpose: Purpose,
     ask: impl Future<Output = Result<V, E>>,
-    silence: impl Future<Output = Duration>,
+    silence: impl Future<Output = ()>,
     find_copy: impl Fn(Basis) -> Result<Option<V>, E>,
 ) -> Result<Choice<V, E>, E> {
     // First look for a copy that can be used without asking the source.
-    let basis = if rules.is_offline { Basis::Offline } else { Basis::Immutable };
+    let basis = if spec.offline { Basis::Offline } else { Basis::Immutable };
     if let Some(version) = find_copy(basis)? {
         return Ok(Choice { version, basis, cause: None });
     }
-    if rules.is_offline {
+    if spec.offline {
         return Err(Error::NothingRecorded { model_dir: spec.folder().to_owned() }.into());
     }
 
-    let fall_back = |failure, cause| {
-        let Some(basis) = rules.basis_after(failure) else { return Err(cause) };
+    let fall_back = |cause: E| {
+        let Some(basis) = purpose.basis_after(cause.failure(), spec) else { return Err(cause) };
         match find_copy(basis) {
             Ok(Some(version)) => Ok(Choice { version, basis, cause: Some(cause) }),
             Ok(None) | Err(_) => Err(cause),
         }
     };
-    // In the `select!` below, this future finishes first only if the source stays silent and a copy exists. Without a
-    // copy, it never ends, and the start keeps waiting for the source.
-    let copy_during_silence = async {
-        let cause = Error::ListingTimeout { url: spec.urls(), seconds: silence.await.as_secs() };
-        let Ok(choice) = fall_back(Failure::Outage, cause.into()) else { return pending().await };
-        choice
+    let after_silence = async {
+        silence.await;
+        let timeout = Error::ListingTimeout { url: spec.urls(), seconds: request_timeout(spec).as_secs() };
+        match fall_back(timeout.into()) {
+            Err(_) if purpose.outwaits_silence(spec) => pending().await,
+            choice => choice,
+        }
     };
 
     tokio::select! {
         biased;
         answer = ask => match answer {
             Ok(version) => Ok(Choice { version, basis: Basis::Current, cause: None }),
-            Err(error) => fall_back(error.failure(), error),
+            Err(error) => fall_back(error),
         },
-        choice = copy_during_silence => Ok(choice),
+        choice = after_silence => choice,
     }
 }
 
-/// Returns once the sources have been silent for long enough to fall back to a copy.
+/// Logs the one warning of a start whose copy stands in for its source.
+pub fn warn_about_copy(cause: &impl SourceError) {
+    let error = error_chain(cause);
+    tracing::warn!(event = "recorded_model_used", "using the complete model of an earlier load: {error}");
+}
+
+fn request_timeout(spec: &LoadSpec) -> Duration {
+    spec.sources.iter().map(|source| source.request_timeout).max().unwrap_or_default()
+}
+
+/// Returns once the client's sources have been silent for their request timeout. A response that indicates an outage
+/// counts as silence.
 ///
-/// Never returns if a source is a directory. Reads of a directory have a separate timeout, which detects a hang.
-pub(crate) async fn silence(spec: &LoadSpec, client: &Client, limit: SilenceLimit) -> Duration {
+/// Never returns if a source is a directory, whose reads fail by themselves after that timeout.
+pub async fn silence(spec: &LoadSpec, client: &Client) {
     if spec.sources.iter().any(|source| source.path().is_some()) {
         return pending().await;
     }
 
-    let request_timeouts = spec.sources.iter().map(|source| source.request_timeout);
-    let time = match limit {
-        SilenceLimit::Short => SILENCE,
-        SilenceLimit::RequestTimeout => request_timeouts.fold(SILENCE, Duration::max),
-    };
-    silence_for(client, time).await
-}
-
-/// Waits until the client's sources have been silent for `time`, and returns `time`. A response that indicates an
-/// outage counts as silence.
-pub async fn silence_for(client: &Client, time: Duration) -> Duration {
-    // `answers` counts the responses so far. Poll it ten times per `time`, and restart the timer whenever it changes.
+    let timeout = request_timeout(spec);
     let mut answers = client.answers();
     let mut silent_since = Instant::now();
-
-    while silent_since.elapsed() < time {
-        sleep(time / 10).await;
+    while silent_since.elapsed() < timeout {
+        sleep(timeout / 20).await;
         let current = client.answers();
         if current != answers {
             answers = current;
             silent_since = Instant::now();
         }
     }
-    time
 }
 
 #[cfg(test)]
@@ -236,69 +218,89 @@ mod tests {
     use std::future::ready;
 
     use super::{Basis as B, Failure as F, *};
+    use ossc_spec::{VolumeLayout, WaitMode};
+
+    const PURPOSES: [Purpose; 3] = [Purpose::Serve, Purpose::Fetch, Purpose::Inspect];
+    const COPIES: [Basis; 4] = [B::Offline, B::Pinned, B::Outage, B::IncompleteSource];
 
     /// What the source does.
     #[derive(Debug, Clone, Copy)]
     enum Source {
         Lists,
         Fails(Failure),
+        /// It lists after the timeout.
         IsSilent,
     }
 
-    impl From<Error> for Failure {
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0:?}")]
+    struct Failed(Failure);
+
+    impl From<Error> for Failed {
         fn from(error: Error) -> Self {
-            error.failure()
+            Self(error.failure())
         }
     }
 
-    impl SourceError for Failure {
+    impl SourceError for Failed {
         fn failure(&self) -> Failure {
-            *self
+            self.0
         }
     }
 
-    /// The basis of a start on a machine that has a copy for each of `copies`. A silent source lists after the timeout.
-    async fn basis(rules: Rules, source: Source, copies: &[Basis]) -> Option<Basis> {
+    /// The basis of a start on a machine that has a copy for each of `copies`.
+    async fn basis(spec: &LoadSpec, purpose: Purpose, source: Source, copies: &[Basis]) -> Option<Basis> {
         let ask = async {
             match source {
                 Source::Lists => {}
-                Source::Fails(failure) => return Err(failure),
+                Source::Fails(failure) => return Err(Failed(failure)),
                 Source::IsSilent => tokio::task::yield_now().await,
             }
             Ok(B::Current)
         };
         let find_copy = |basis| Ok(copies.contains(&basis).then_some(basis));
-        let choice = choose(&LoadSpec::default(), rules, ask, ready(SILENCE), find_copy).await.ok()?;
+
+        let choice = choose(spec, purpose, ask, ready(()), find_copy).await.ok()?;
         assert_eq!(choice.version, choice.basis);
         Some(choice.basis)
     }
 
     #[tokio::test]
     async fn each_answer_of_the_source_has_its_basis() {
-        let strict = Rules::default();
-        let outage = Rules { accepts_outage: true, ..strict };
-        let lenient = Rules { accepts_empty_source: true, accepts_incomplete_source: true, ..outage };
-        let (in_use, offline) = (Rules { is_in_use: true, ..strict }, Rules { is_offline: true, ..strict });
+        let online = LoadSpec::default();
+        let offline = LoadSpec { offline: true, ..LoadSpec::default() };
         let [current, pinned, old] = [B::Current, B::Pinned, B::Outage].map(Some);
-        let copies = [B::Offline, B::Pinned, B::Outage, B::IncompleteSource];
-        // With the rules `strict`, `outage`, `lenient` and `in_use`, and then without a copy.
-        for (source, expected, without_copy) in [
-            (Source::Lists, [current; 4], current),
-            (Source::IsSilent, [current, old, old, pinned], current),
-            (Source::Fails(F::OtherVersion), [pinned; 4], None),
-            (Source::Fails(F::Outage), [None, old, old, pinned], None),
-            (Source::Fails(F::EmptySource), [None, None, old, pinned], None),
-            (Source::Fails(F::IncompleteSource), [None, None, Some(B::IncompleteSource), pinned], None),
-            (Source::Fails(F::TemporaryRefusal), [None, None, None, pinned], None),
-            (Source::Fails(F::Refusal), [None, None, None, pinned], None),
+
+        // For each purpose with a copy, and then without.
+        for (source, with_copy, without_copy) in [
+            (Source::Lists, [current; 3], [current; 3]),
+            (Source::IsSilent, [old, current, None], [current, current, None]),
+            (Source::Fails(F::OtherVersion), [pinned; 3], [None; 3]),
+            (Source::Fails(F::Outage), [old, None, None], [None; 3]),
+            (Source::Fails(F::EmptySource), [old, None, None], [None; 3]),
+            (Source::Fails(F::IncompleteSource), [Some(B::IncompleteSource), None, None], [None; 3]),
+            (Source::Fails(F::Refusal), [None; 3], [None; 3]),
         ] {
-            for (rules, expected) in [strict, outage, lenient, in_use].into_iter().zip(expected) {
-                assert_eq!(basis(rules, source, &copies).await, expected, "{source:?} {rules:?}");
-                assert_eq!(basis(rules, source, &[]).await, without_copy, "{source:?} {rules:?}");
-                assert_eq!(basis(rules, source, &[B::Immutable]).await, Some(B::Immutable));
+            for (index, purpose) in PURPOSES.into_iter().enumerate() {
+                let case = format!("{source:?} {purpose:?}");
+                assert_eq!(basis(&online, purpose, source, &COPIES).await, with_copy[index], "{case}");
+                assert_eq!(basis(&online, purpose, source, &[]).await, without_copy[index], "{case}");
+                assert_eq!(basis(&online, purpose, source, &[B::Immutable]).await, Some(B::Immutable));
+                assert_eq!(basis(&offline, purpose, source, &COPIES).await, Some(B::Offline));
+                assert_eq!(basis(&offline, purpose, source, &[]).await, None);
             }
-            assert_eq!(basis(offline, source, &copies).await, Some(B::Offline));
-            assert_eq!(basis(offline, source, &[]).await, None);
         }
+    }
+
+    #[tokio::test]
+    async fn the_agent_of_a_volume_keeps_the_version_of_its_pods_after_a_refusal() {
+        let spec = LoadSpec { volume: Some(VolumeLayout { folder: None }), ..LoadSpec::default() };
+        assert_eq!(basis(&spec, Purpose::Serve, Source::Fails(F::Refusal), &COPIES).await, Some(B::Pinned));
+    }
+
+    #[tokio::test]
+    async fn a_program_with_its_own_client_does_not_wait_for_a_silent_hub() {
+        let spec = LoadSpec { wait_mode: WaitMode::Launcher(HubClient::Online), ..LoadSpec::default() };
+        assert_eq!(basis(&spec, Purpose::Serve, Source::IsSilent, &[]).await, None);
     }
 }

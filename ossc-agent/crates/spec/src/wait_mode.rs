@@ -7,12 +7,6 @@
 //! Most code does not look at the mode itself, but at the [`Policy`] that follows from it. The crate `load` also
 //! matches on the mode, for steps that only the preloaded library, `download` or the service needs.
 
-use std::time::Duration;
-
-/// How long a program may be delayed while ossc lists the files of a hub's model. huggingface_hub waits equally long
-/// before it falls back to its cache (`DEFAULT_ETAG_TIMEOUT` in its `constants.py`).
-const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The library with which the program of `run` finds its model in the cache of a hub, such as Hugging Face.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HubClient {
@@ -66,14 +60,10 @@ pub struct Policy {
     /// Whether new files are created without reserving their disk space. If the load is killed, the hub's client
     /// downloads the files itself, and needs that space.
     pub is_sparse: bool,
-    /// How long listing the source may delay a program that can start without the load. `None` means no limit.
-    pub listing_timeout: Option<Duration>,
     /// A download waits for another download in its directory to finish, instead of failing.
     pub awaits_other_download: bool,
     /// Whether a program may already be running while the load is incomplete.
     pub has_running_program: bool,
-    /// If the source is down, the program starts with the complete files that are already in its directory.
-    pub accepts_earlier_version: bool,
 }
 
 impl WaitMode {
@@ -81,24 +71,15 @@ impl WaitMode {
     #[must_use]
     pub fn policy(self) -> Policy {
         match self {
-            Self::Kernel(client) | Self::Preload(client) => Policy {
-                client,
-                is_sparse: false,
-                listing_timeout: if client == HubClient::None { None } else { Some(LISTING_TIMEOUT) },
-                awaits_other_download: false,
-                has_running_program: true,
-                accepts_earlier_version: client == HubClient::None,
-            },
-            // Each of the remaining policies is written as its differences from the policy of another mode.
-            Self::Service => {
-                Policy { accepts_earlier_version: false, ..Self::Kernel(HubClient::None).policy() }
+            Self::Kernel(client) | Self::Preload(client) => {
+                Policy { client, is_sparse: false, awaits_other_download: false, has_running_program: true }
             }
+            // Each of the remaining policies is written as its differences from the policy of another mode.
+            Self::Service => Self::Kernel(HubClient::None).policy(),
             Self::User => {
                 Policy { awaits_other_download: true, has_running_program: false, ..Self::Service.policy() }
             }
-            Self::DownloadLocks => {
-                Policy { is_sparse: true, listing_timeout: None, ..Self::Kernel(HubClient::Locking).policy() }
-            }
+            Self::DownloadLocks => Policy { is_sparse: true, ..Self::Kernel(HubClient::Locking).policy() },
             Self::Launcher(client) => Policy {
                 is_sparse: client != HubClient::None,
                 has_running_program: false,
@@ -117,30 +98,23 @@ mod tests {
 
     #[test]
     fn each_mode_has_its_policy() {
-        // Client, sparse files, limit of the listing in seconds, waits for another download, a program runs.
+        // Client, sparse files, waits for another download, a program runs.
         for (mode, expected) in [
-            (W::User, (C::None, false, None, true, false)),
-            (W::Service, (C::None, false, None, false, true)),
-            (W::Kernel(C::None), (C::None, false, None, false, true)),
-            (W::Kernel(C::Offline), (C::Offline, false, Some(10), false, true)),
-            (W::Kernel(C::Locking), (C::Locking, false, Some(10), false, true)),
-            (W::DownloadLocks, (C::Locking, true, None, false, true)),
-            (W::Preload(C::None), (C::None, false, None, false, true)),
-            (W::Preload(C::Locking), (C::Locking, false, Some(10), false, true)),
-            (W::Launcher(C::None), (C::None, false, None, false, false)),
-            (W::Launcher(C::Offline), (C::Offline, true, Some(10), false, false)),
-            (W::Launcher(C::Online), (C::Online, true, Some(10), false, false)),
-            (W::Sidecar(C::Locking), (C::Locking, false, None, true, false)),
+            (W::User, (C::None, false, true, false)),
+            (W::Service, (C::None, false, false, true)),
+            (W::Kernel(C::None), (C::None, false, false, true)),
+            (W::Kernel(C::Offline), (C::Offline, false, false, true)),
+            (W::Kernel(C::Locking), (C::Locking, false, false, true)),
+            (W::DownloadLocks, (C::Locking, true, false, true)),
+            (W::Preload(C::None), (C::None, false, false, true)),
+            (W::Preload(C::Locking), (C::Locking, false, false, true)),
+            (W::Launcher(C::None), (C::None, false, false, false)),
+            (W::Launcher(C::Offline), (C::Offline, true, false, false)),
+            (W::Launcher(C::Online), (C::Online, true, false, false)),
+            (W::Sidecar(C::Locking), (C::Locking, false, true, false)),
         ] {
-            let Policy {
-                client, is_sparse, listing_timeout, awaits_other_download, has_running_program, ..
-            } = mode.policy();
-            let seconds = listing_timeout.map(|timeout| timeout.as_secs());
-            assert_eq!(
-                (client, is_sparse, seconds, awaits_other_download, has_running_program),
-                expected,
-                "{mode:?}"
-            );
+            let Policy { client, is_sparse, awaits_other_download, has_running_program } = mode.policy();
+            assert_eq!((client, is_sparse, awaits_other_download, has_running_program), expected, "{mode:?}");
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::error::LoadError;
 use ossc_base::{Object, version_of};
 use ossc_config::{Config, UrlCache};
 use ossc_load::version::Basis;
-use ossc_load::{CachedVersions, LoadSpec, Plan, Purpose, SourceAnswer, recorded};
+use ossc_load::{CachedVersions, LoadSpec, Place, Plan, Purpose, SourceAnswer, recorded};
 use ossc_modeldir::{compare_read_only, listed_version};
 
 /// The objects that the program gets.
@@ -81,7 +81,7 @@ pub(in crate::run) async fn plan(
 
     let cached = Cached { spec, cache, if_incomplete };
     let Plan { listing, basis, destination, answer, .. } =
-        ossc_load::plan(spec, Purpose::Cache(&cached), telemetry.observers.clone()).await?;
+        ossc_load::plan(spec, Purpose::Serve, Place::Cache(&cached), telemetry.observers.clone()).await?;
 
     let copy = if basis == Basis::Current { None } else { Some(destination.model_dir().to_owned()) };
     Ok(Version { objects: listing.objects, excluded: listing.excluded, copy, answer })

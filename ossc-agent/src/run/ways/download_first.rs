@@ -25,9 +25,8 @@ use ossc_base::Object;
 use ossc_config::{Config, HubClient};
 use ossc_load::download::DownloadObserver;
 use ossc_load::other_users::{has_earlier_weights, is_loaded_by_other_user};
-use ossc_load::{Plan, Purpose, SourceAnswer};
+use ossc_load::{Plan, SourceAnswer};
 use ossc_modeldir::Error as DirError;
-use ossc_origin::Observers;
 use ossc_status::Terminal;
 
 /// How often to poll the other load.
@@ -53,8 +52,7 @@ pub(in crate::run) fn start(model: &mut Model, facts: &Facts, reason: &str) -> R
 /// Starts on the local files, or on those of another user's load. Sends no request.
 fn use_present_files(config: &Config) -> Result<Attempt, Error> {
     if config.offline {
-        let plan = ossc_load::plan(config, Purpose::LocalFiles, Observers::default());
-        ossc_load::runtime()?.block_on(plan)?.use_local_files()?;
+        ossc_load::use_local_files(config)?;
         FirstLine::LocalFiles.log(config);
     } else {
         FirstLine::OtherLoad.log(config);

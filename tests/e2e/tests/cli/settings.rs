@@ -150,11 +150,19 @@ fn options_that_a_command_cannot_obey_are_refused() -> anyhow::Result<()> {
     for (command, options) in [
         (
             &download,
-            &["--offline", "--in-memory", "--model-dir=m", "--log-path=log", "--pid=1", "--copy-dir=c"],
+            &["--in-memory", "--model-dir=m", "--log-path=log", "--pid=1", "--copy-dir=c", "--state-dir=s"][..],
         ),
         (
             &verify,
-            &["--offline", "--http=0", "--audit-path=a", "--log-path=log", "--cgroup=c", "--expire-time=9"],
+            &[
+                "--threads=1",
+                "--peers=a:1",
+                "--http=0",
+                "--audit-path=a",
+                "--log-path=log",
+                "--cgroup=c",
+                "--expire-time=9",
+            ],
         ),
     ] {
         for option in options {

@@ -71,6 +71,7 @@ fn options(node: &Node, cell: Cell) -> Vec<String> {
 
     let options = [
         (true, "--log-format=json".to_owned()),
+        (true, format!("--request-timeout={}", node.request_timeout_sec)),
         // The probes change no byte, and would slow down the reads of all other cells.
         (cell.has_agent(), "--no-observe".to_owned()),
         (cell.has_model_dir(), format!("--from={}", node.source.url())),
@@ -173,6 +174,16 @@ impl<'a> Start<'a> {
             _ => start.program = Some(node.spawn(&mut program_command(node, cell, None))?),
         }
         Ok(start)
+    }
+
+    /// Begins a start of the program on the model directory, as the last arguments of the command `wrapper`.
+    pub(super) fn on_folder(node: &'a Node, cell: Cell, wrapper: &[&str]) -> anyhow::Result<Self> {
+        let folder = node.model_dir().display().to_string();
+        let words = [wrapper, &["vllm", "serve", &folder]].concat();
+        let mut command = node.command(cell.user, words[0]);
+        command.args(&words[1..]).env("FILES", Vec::from_iter(wanted_files(cell)).join(" "));
+
+        Ok(Self { program: Some(node.spawn(&mut command)?), ..Self::new(node, cell) })
     }
 
     /// Begins a second start of the same model. A node has only one service and one driver.

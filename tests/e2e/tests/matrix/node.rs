@@ -40,6 +40,8 @@ pub(super) struct Node {
     pub(super) source: Source,
     /// The umask of the commands.
     pub(super) umask: Mode,
+    /// The setting of the service, of `run` and of the driver's chart.
+    pub(super) request_timeout_sec: u64,
     machine: Isolated,
     disk: Scratch,
     /// The commands so far, with their standard error.
@@ -74,6 +76,7 @@ impl Node {
         let node = Self {
             source: Source::start(source)?,
             umask: USUAL_UMASK,
+            request_timeout_sec: 20,
             machine,
             disk,
             logs: RefCell::default(),

@@ -8,7 +8,7 @@
 //! | 5. What is private stays private | `private`: a stranger can read nothing, and no output has a secret |
 //! | 6. Root changes nothing unless asked | `footprint`: `run` has the same processes and files for root and for a user |
 //!
-//! Rule 3 is the history `outage`. Each check has a control beside it, which breaks the rule and expects the finding.
+//! Rule 3 is `failing_source`, and the history `outage`. Each check has a control beside it, which breaks the rule and expects the finding.
 
 pub(super) mod footprint;
 pub(super) mod planted;

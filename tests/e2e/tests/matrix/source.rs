@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use e2e::origin::{PREFIX, REPOSITORY};
 use nix::errno::Errno;
 use oss_server::{
@@ -30,6 +30,8 @@ pub(super) struct Source {
     version: std::cell::Cell<Version>,
     /// Whether the keys of the shards end in `.gguf`.
     has_gguf_keys: std::cell::Cell<bool>,
+    /// Whether the server refuses connections.
+    is_down: std::cell::Cell<bool>,
     backend: Backend,
 }
 
@@ -43,6 +45,14 @@ enum Backend {
 pub(super) enum Trouble {
     /// A server refuses connections, and a share has lost its server.
     Down,
+    /// A server accepts requests, and never answers.
+    Silent,
+    /// A server answers each listing after this time.
+    Slow(Duration),
+    /// A server has no object.
+    Empty,
+    /// A server lacks the last shard.
+    HalfUploaded,
     RefusesKey,
     /// A byte of the last shard is wrong. A share has no checksums, so there the shard is shorter than its header says.
     Damaged,
@@ -87,7 +97,13 @@ impl Source {
     }
 
     fn with_backend(kind: SourceKind, backend: Backend) -> anyhow::Result<Self> {
-        let source = Self { kind, version: Version::One.into(), has_gguf_keys: false.into(), backend };
+        let source = Self {
+            kind,
+            version: Version::One.into(),
+            has_gguf_keys: false.into(),
+            is_down: false.into(),
+            backend,
+        };
         source.publish(Version::One)?;
         Ok(source)
     }
@@ -148,6 +164,9 @@ impl Source {
             }
         };
 
+        if self.is_down.take() {
+            server.set_refusing(false)?;
+        }
         server.faults().clear();
         let objects = self.objects()?;
         for stored in &objects {
@@ -172,7 +191,26 @@ impl Source {
             (Backend::Share(share), Trouble::Down) => share.state().error = Some(Errno::ENOTCONN),
             (Backend::Share(share), Trouble::RefusesKey) => share.state().error = Some(Errno::EACCES),
             (Backend::Share(share), Trouble::Damaged) => share.state().is_truncated = true,
-            (Backend::Server(server), Trouble::Down) => server.set_refusing(true)?,
+            (Backend::Server(server), Trouble::Down) => {
+                server.set_refusing(true)?;
+                self.is_down.set(true);
+            }
+            (Backend::Share(_), _) => bail!("a share cannot be {trouble:?}"),
+            (Backend::Server(server), Trouble::Silent) => {
+                server.faults().add(Rule::new(Fault::Stall { after: None, time: None }));
+            }
+            (Backend::Server(server), Trouble::Slow(delay)) => {
+                let stall = Fault::Stall { after: None, time: Some(delay) };
+                server.faults().add(Rule::new(stall).operation(Operation::List));
+            }
+            (Backend::Server(server), Trouble::Empty) => {
+                for stored in self.objects()? {
+                    server.delete(&stored.key);
+                }
+            }
+            (Backend::Server(server), Trouble::HalfUploaded) => {
+                server.delete(&self.key_of(LAST_SHARD)?);
+            }
             (Backend::Server(server), Trouble::RefusesKey) => {
                 server.faults().add(Rule::new(Fault::Error { status: 403, code: "AccessDenied".into() }));
             }

@@ -98,6 +98,7 @@ fn write_settings(node: &Node, cell: Cell) -> anyhow::Result<Volume> {
     let expire_time = u8::from(cell.history == History::ExpiredFile);
     let mut config =
         json!({"logFormat": "json", "observe": false, "warm": false, "expireTimeSec": expire_time});
+    config["requestTimeoutSec"] = node.request_timeout_sec.into();
     let mut settings = json!({
         "name": "ossc", "kubeletDir": "/run/kubelet", "folder": node.models(), "config": config, "env": env,
         "endpoints": Vec::from_iter(node.source.endpoint()), "directories": [SHARE_PATH], "credentialsDir": CREDENTIALS,

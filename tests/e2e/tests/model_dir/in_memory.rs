@@ -231,14 +231,19 @@ fn disk_copy_is_enough_to_start_from() -> anyhow::Result<()> {
         unmount(&site.model_dir())
     };
     site.origin().server().log().clear();
-    let without_oss = start().env("OSS_ENDPOINT", "http://127.0.0.9:9");
-    for start in [start().arg("--offline"), without_oss] {
-        reboot()?;
-        start.run()?.expect_status(exit::OK)?;
-        site.verify_files()?;
-    }
+    reboot()?;
+    start().arg("--offline").run()?.expect_status(exit::OK)?;
+    site.verify_files()?;
     let requests = site.origin().server().log().count(|_| true);
     ensure!(requests == 0, "{requests} requests to OSS");
+
+    reboot()?;
+    site.origin().server().set_refusing(true)?;
+    let serving = site.agent().arg("--in-memory").option("--copy-dir", &copy).spawn()?;
+    serving.wait_for(ALL_COMPLETE)?;
+    site.verify_files()?;
+    serving.terminate()?.expect_status(exit::OK)?;
+    site.origin().server().set_refusing(false)?;
 
     // A damaged copy does not leave readers without an answer.
     reboot()?;

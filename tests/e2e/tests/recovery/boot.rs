@@ -281,7 +281,8 @@ fn a_complete_model_needs_no_network_at_boot_slow() -> anyhow::Result<()> {
     let site = site()?;
     site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
     let manager = FakeSystemd::start()?;
-    let agent = site.agent().env("OSS_ENDPOINT", "http://127.0.0.9:9").under_systemd(&manager).spawn()?;
+    site.origin().server().set_refusing(true)?;
+    let agent = site.agent().under_systemd(&manager).spawn()?;
     agent.wait_for("recorded_model_used")?;
     agent.wait_for(ALL_COMPLETE)?;
     agent.terminate()?.expect_status(exit::OK)?;
@@ -296,27 +297,6 @@ fn outdated_site() -> anyhow::Result<TestNode> {
     Ok(site)
 }
 
-/// Delays the first listing for longer than the 7 s after which `run` falls back to its copy.
-fn slow_listing() -> Rule {
-    let stall = Fault::Stall { after: None, time: Some(Duration::from_secs(9)) };
-    Rule::new(stall).operation(Operation::List).nth(1)
-}
-
-#[test]
-fn a_service_gets_the_new_version_from_a_slow_listing_slow() -> anyhow::Result<()> {
-    let site = outdated_site()?;
-    let delay = site.origin().server().faults().add(slow_listing());
-
-    let manager = FakeSystemd::start()?;
-    let agent = site.agent().under_systemd(&manager).spawn()?;
-    agent.wait_for(ALL_COMPLETE)?;
-    let ended = agent.terminate()?;
-
-    ensure!(delay.hits() == 1, "the listing was not delayed");
-    ensure!(site.model_dir().join("config.json").exists(), "{}", ended.log_text());
-    ended.expect_status(exit::OK)
-}
-
 #[test]
 fn a_download_into_the_cache_of_a_hub_waits_for_a_slow_listing_slow() -> anyhow::Result<()> {
     let create = || TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB));
@@ -326,7 +306,8 @@ fn a_download_into_the_cache_of_a_hub_waits_for_a_slow_listing_slow() -> anyhow:
     download.run()?.expect_status(exit::OK)?;
 
     site.origin().server().put(&format!("{PREFIX}config.json"), Object::bytes("{}"));
-    let delay = site.origin().server().faults().add(slow_listing());
+    let stall = Fault::Stall { after: None, time: Some(Duration::from_secs(9)) };
+    let delay = site.origin().server().faults().add(Rule::new(stall).operation(Operation::List).nth(1));
     let ended = download.run()?;
 
     ensure!(delay.hits() == 1, "the listing was not delayed");
@@ -335,37 +316,16 @@ fn a_download_into_the_cache_of_a_hub_waits_for_a_slow_listing_slow() -> anyhow:
 }
 
 #[test]
-fn a_service_starts_on_its_copy_when_the_store_is_silent_for_its_request_timeout_slow() -> anyhow::Result<()>
-{
+fn a_service_with_a_copy_ends_after_status_401_as_after_403() -> anyhow::Result<()> {
     let site = outdated_site()?;
-    site.origin().server().faults().add(Rule::new(Fault::Stall { after: None, time: None }));
-
-    let manager = FakeSystemd::start()?;
-    let agent = site.agent().option("--request-timeout", "8").under_systemd(&manager).spawn()?;
-    agent.wait_for(ALL_COMPLETE)?;
-
-    agent.terminate()?.expect_event("recorded_model_used", &["8 s"])?;
-    site.verify_files()
-}
-
-#[test]
-fn a_service_starts_on_its_copy_after_status_401_but_not_after_403() -> anyhow::Result<()> {
-    let site = outdated_site()?;
-    let faults = site.origin().server().faults();
     let manager = FakeSystemd::start()?;
     let service = site.agent().under_systemd(&manager);
 
-    let unauthorized = faults.add(Rule::new(Fault::Error { status: 401, code: "Unauthorized".into() }));
-    let agent = service.spawn()?;
-    manager
-        .wait_for("READY=1", TIMEOUT, |messages, _| messages.iter().any(|text| text.contains("READY=1")))?;
-    agent.terminate()?.expect_event("recorded_model_used", &["WARN", "401"])?;
-    site.verify_files()?;
-
-    // The user of an agent in a terminal sees the error.
-    site.agent().run()?.expect_status(exit::REFUSED)?;
-    unauthorized.remove();
-
-    faults.add(Rule::new(Fault::Error { status: 403, code: "AccessDenied".into() }));
-    service.run()?.expect_status(exit::REFUSED)
+    for (status, code) in [(401, "Unauthorized"), (403, "AccessDenied")] {
+        let refusal =
+            site.origin().server().faults().add(Rule::new(Fault::Error { status, code: code.into() }));
+        service.run()?.expect_status(exit::REFUSED)?;
+        refusal.remove();
+    }
+    site.verify_files()
 }

@@ -165,7 +165,7 @@ fn an_unfinished_checkpoint_holds_back_neither_a_first_load_nor_an_update() -> a
         for _ in 0..2 {
             let loaded = site.try_all_files("v2")?;
             loaded.expect_all_files()?;
-            ensure!(!loaded.log.contains("incomplete_update_skipped"), "{}", loaded.log);
+            ensure!(!loaded.log.contains("recorded_model_used"), "{}", loaded.log);
         }
 
         site.put(SECOND_SHARD, "checkpoint");
@@ -187,7 +187,7 @@ fn an_unfinished_upload_of_the_model_keeps_the_earlier_version() -> anyhow::Resu
     );
 
     let loaded = site.try_all_files("v1")?;
-    ensure!(loaded.log.contains("incomplete_update_skipped"), "{}", loaded.log);
+    ensure!(loaded.log.contains("recorded_model_used"), "{}", loaded.log);
     loaded.expect_all_files()
 }
 

@@ -342,7 +342,7 @@ fn an_upload_during_the_update_of_a_directory_starts_the_program_on_the_old_vers
 
     let ended = running.wait()?;
     expect_version(&ended, "v1")?;
-    ended.expect_event("incomplete_update_skipped", &["has changed during the update"])?;
+    ended.expect_event("recorded_model_used", &["has changed during the update"])?;
     machine.wait_until_idle()?;
 
     load(&machine, &start, "v2").map(drop)

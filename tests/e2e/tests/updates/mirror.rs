@@ -150,7 +150,7 @@ fn each_proof_refuses_an_update_from_a_bucket_and_from_a_share() -> anyhow::Resu
         ] {
             site.publish(&half)?;
             expect_error(&site.download(), MISSING, &[words, "--force-update"])?;
-            site.run_as_user().run()?.expect_event("incomplete_update_skipped", &[words])?;
+            site.run_as_user().run()?.expect_event("recorded_model_used", &[words])?;
             site.expect(&old)?;
         }
         let short = with(&old, SINGLE, &safetensors);
@@ -185,7 +185,7 @@ fn an_unreadable_index_does_not_replace_a_readable_one() -> anyhow::Result<()> {
 
     let [_, run_as_user, agent, run_as_root] = site.ways(&site.url());
     for start in [run_as_user, run_as_root] {
-        start.run()?.expect_event("incomplete_update_skipped", &[INDEX])?;
+        start.run()?.expect_event("recorded_model_used", &[INDEX])?;
         site.expect(&old)?;
         wait_keeper_exit(&site.node)?;
     }

@@ -67,7 +67,7 @@ fn only_the_same_tag_starts_on_the_copy_of_a_tag() -> anyhow::Result<()> {
         run.arg("--offline").run()?.expect_status(exit::LOCAL)?;
     }
     for run in site.runs(&site.url()) {
-        run.run()?.expect_event("incomplete_update_skipped", &[])?;
+        run.run()?.expect_event("recorded_model_used", &[])?;
     }
     site.expect(&old)?;
     wait_keeper_exit(&site.node)

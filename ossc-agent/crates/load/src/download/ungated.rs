@@ -160,7 +160,9 @@ async fn unverified_if_complete(
     }
 
     let (model_dir, mut objects) = (model_dir.to_owned(), listing.objects.clone());
-    listing::add_checksums(client, &model_dir, &mut objects).await?;
+    if !listing.is_recorded {
+        listing::add_checksums(client, &model_dir, &mut objects).await?;
+    }
     tracing::info!(
         event = "read_only_comparison_started",
         "the directory is read-only; comparing its files by checksum"

@@ -70,11 +70,17 @@ pub(crate) async fn add_checksums(
         .await
 }
 
-/// Sends a HEAD request for each object, and returns the objects' current metadata in the same order.
+/// Sends a HEAD request for each object, and returns the objects' current metadata in the same order. Offline,
+/// returns the objects as they are.
 pub async fn head_objects(
+    spec: &ossc_spec::LoadSpec,
     client: &ossc_origin::Client,
     objects: impl Iterator<Item = &Object>,
 ) -> Result<Vec<Object>> {
+    if spec.offline {
+        return Ok(objects.cloned().collect());
+    }
+
     let requests = stream::iter(objects).map(|object| client.head(object));
     Ok(requests.buffered(MAX_PARALLEL_REQUESTS).try_collect().await?)
 }

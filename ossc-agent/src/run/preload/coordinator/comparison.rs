@@ -9,8 +9,7 @@ use std::collections::{HashMap, HashSet};
 use crate::agent::telemetry::Telemetry;
 use ossc_base::Object;
 use ossc_config::Config;
-use ossc_load::version::Basis;
-use ossc_load::{Listing, Purpose, recorded};
+use ossc_load::{Listing, recorded};
 
 /// How the source differs from the files that were loaded from it.
 #[derive(Debug, PartialEq, Eq)]
@@ -60,13 +59,10 @@ fn list(config: &Config) -> Option<Listing> {
     telemetry.open_audit_log(config).ok();
 
     let runtime = ossc_load::runtime().ok()?;
-    let plan = runtime.block_on(ossc_load::plan(config, Purpose::Join, telemetry.observers.clone()));
+    let listing = runtime.block_on(ossc_load::current_listing(None, config, telemetry.observers.clone()));
     // Dropping the runtime would wait for a DNS lookup that hangs, and so delay the program.
     runtime.shutdown_background();
-
-    let plan = plan.ok()?;
-    // With any other basis, such as an outage, the plan describes a version that was recorded earlier.
-    if plan.basis == Basis::Current { Some(plan.listing) } else { None }
+    listing
 }
 
 /// Whether the file of one of these objects was changed after it was loaded.

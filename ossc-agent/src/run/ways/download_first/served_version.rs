@@ -15,9 +15,8 @@ use crate::error::LoadError;
 use ossc_base::Object;
 use ossc_config::Config;
 use ossc_formats::is_essential;
+use ossc_load::SourceAnswer;
 use ossc_load::other_users::is_loaded_by_other_user;
-use ossc_load::version::Basis;
-use ossc_load::{Purpose, SourceAnswer};
 use ossc_origin::Observers;
 
 /// How the served files differ from the listed objects.
@@ -32,13 +31,10 @@ struct Difference<'a> {
 ///
 /// If the caller has already listed the source, it passes the result as `answer`, and no request is sent.
 pub(super) async fn check(config: &Config, answer: Option<SourceAnswer>) -> Result<(), LoadError> {
-    let plan = ossc_load::plan_from(answer, config, Purpose::Join, Observers::default()).await?;
-    if plan.basis != Basis::Current {
-        // The plan does not describe the source's current version, for example because the source is unreachable or its
-        // model is incomplete. There is nothing to compare with.
-        return Ok(());
+    match ossc_load::current_listing(answer, config, Observers::default()).await {
+        Some(listing) => compare(config, &listing.objects, &listing.excluded),
+        None => Ok(()),
     }
-    compare(config, &plan.listing.objects, &plan.listing.excluded)
 }
 
 /// Fails if the served weights or configuration files differ from the listed `objects`. Warns about any other
