@@ -165,6 +165,7 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
     use ossc_load::Error;
     use ossc_origin::Error as Origin;
     match error {
+        Error::OtherEndpoint { source, .. } => load_error_status(source),
         Error::Origin(Origin::Transport { .. } | Origin::Stalled { .. }) | Error::ListingTimeout { .. } => 6,
         Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
         Error::Origin(Origin::Setting { .. } | Origin::Tls(TlsError::CaFile { .. } | TlsError::NoRoots))

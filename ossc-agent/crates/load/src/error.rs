@@ -18,7 +18,9 @@ pub enum Error {
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),
     /// The source was silent for its request timeout.
-    #[error("listing {url} timed out after {seconds} s; hint: if the store is only slow, raise --request-timeout")]
+    #[error(
+        "listing {url} timed out after {seconds} s; hint: if the store is only slow, raise --request-timeout"
+    )]
     ListingTimeout { url: String, seconds: u64 },
     /// An operator cancelled the load before its files were created.
     #[error("the load was cancelled; hint: start again to resume it")]
@@ -93,6 +95,13 @@ pub enum Error {
         model_dir.display()
     )]
     NothingRecorded { model_dir: PathBuf },
+    /// The source has failed or is not asked, and the local copy of its URL came from another store.
+    #[error(
+        "cannot use the copy in {}, which came from {recorded} and not from {wanted}; \
+         hint: to use that copy, set its endpoint again",
+        model_dir.display()
+    )]
+    OtherEndpoint { model_dir: PathBuf, recorded: String, wanted: String, source: Box<Self> },
     /// An offline agent needs complete files.
     #[error(
         "cannot start offline: {incomplete} of the {files} files in {} are incomplete, so their readers \
@@ -146,6 +155,7 @@ impl Error {
         match self {
             Self::Origin(error) => error.is_retryable(),
             Self::ListingTimeout { .. } => true,
+            Self::OtherEndpoint { source, .. } => source.is_temporary(),
             _ => false,
         }
     }

@@ -257,6 +257,12 @@ pub(crate) fn use_layer_indexes(client: &Client, model_dir: &Path) {
     client.set_layer_indexes(&indexes);
 }
 
+/// The endpoint of a source in one spelling, and without a query, which may hold a secret.
+fn endpoint_of(source: &ossc_origin::Config) -> String {
+    let address = source.endpoint.split('?').next().unwrap_or_default().trim().to_ascii_lowercase();
+    address.trim_start_matches("https://").trim_end_matches('/').to_owned()
+}
+
 /// The locations of all sources of the model.
 #[must_use]
 pub fn locations(spec: &LoadSpec) -> Vec<Location> {
@@ -264,6 +270,7 @@ pub fn locations(spec: &LoadSpec) -> Vec<Location> {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),
+        endpoint: endpoint_of(source),
         // If the source names a revision, only the recorded URL shows that loaded files belong to that revision.
         // `--offline` waives this, so that it also accepts a model from an older release of ossc, which recorded no
         // URL.

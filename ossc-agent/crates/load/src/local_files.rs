@@ -24,7 +24,8 @@ pub fn use_local_files(spec: &LoadSpec) -> Result<()> {
     // The client of a hub checks its cache by itself.
     let Destination::Directory(model_dir) = &Destination::of(spec) else { return Ok(()) };
     let Some(objects) = recorded::local_objects(spec, model_dir) else {
-        return Err(Error::NothingRecorded { model_dir: model_dir.clone() });
+        let error = Error::NothingRecorded { model_dir: model_dir.clone() };
+        return Err(recorded::explain_other_endpoint(spec, model_dir, error));
     };
 
     match roll_back_update(model_dir, spec.key_prefix(), NewFiles::Keep) {

@@ -20,7 +20,7 @@ use crate::listing::{self, Listing, Preconnect};
 use crate::recorded;
 use crate::target::{self, Target};
 use crate::update::{self, Loader, Preview};
-use crate::version::{self, Basis, Choice, Purpose};
+use crate::version::{self, Basis, Choice, Failure, Purpose, SourceError as _};
 use ossc_base::{Object, error_chain, version_of};
 use ossc_origin::{Client, Observers};
 use ossc_spec::{HubClient, LoadSpec};
@@ -166,7 +166,8 @@ pub async fn plan_from<'a>(
         }),
         None => planner.find_copy(basis, &[]),
     };
-    let mut choice = version::choose(spec, purpose, ask, silence, find_copy).await?;
+    let choice = version::choose(spec, purpose, ask, silence, find_copy).await;
+    let mut choice = choice.map_err(|error| planner.explain(error))?;
 
     // A plan that starts no load keeps the source's answer for the plan that does, and leaves any warning to it.
     let listed = arrived_listing.take().map(SourceAnswer::Listed);
@@ -462,7 +463,9 @@ impl<'a> Planner<'a> {
                 }));
             }
             // An agent finds out whether the files are complete when it opens them, and an inspection reports that.
-            (_, Basis::Offline) if self.purpose == Purpose::Inspect || matches!(self.place, Place::Agent(_)) => {
+            (_, Basis::Offline)
+                if self.purpose == Purpose::Inspect || matches!(self.place, Place::Agent(_)) =>
+            {
                 Some(recorded::listing(spec, &destination)?)
             }
             (_, Basis::Offline | Basis::Outage | Basis::IncompleteSource) => {
@@ -472,6 +475,18 @@ impl<'a> Planner<'a> {
 
         let listing = listing.filter(|listing| listing.hub.is_some() || !needs_record);
         Ok(listing.map(|listing| Candidate { listing, destination, needs_rollback: false }))
+    }
+
+    /// Says why a directory's copy has not prevented this error, if the user could expect that.
+    fn explain(&self, error: Error) -> Error {
+        let takes_copy =
+            self.spec.offline || (self.purpose == Purpose::Serve && error.failure() != Failure::Refusal);
+        match self.destination() {
+            Destination::Directory(model_dir) if takes_copy => {
+                recorded::explain_other_endpoint(self.spec, &model_dir, error)
+            }
+            _ => error,
+        }
     }
 
     /// Turns a choice into a plan.

@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::listing::{Listing, locations};
 use ossc_base::{Object, version_of};
 use ossc_hub_cache::HubFiles;
-use ossc_modeldir::{Completeness, InspectedFile, all_files, listed_version, loaded_files};
+use ossc_modeldir::{Completeness, InspectedFile, Location, all_files, listed_version, loaded_files};
 use ossc_spec::{LoadSpec, is_commit};
 use ossc_sys::file::FileSystem;
 
@@ -76,7 +76,7 @@ pub(crate) fn immutable_listing(spec: &LoadSpec, destination: &Destination) -> R
     }
 }
 
-/// The model of an earlier load of the same URL, if it is complete.
+/// The model of an earlier load of the same URL and endpoint, if it is complete.
 pub(crate) fn complete_listing(spec: &LoadSpec, destination: &Destination) -> Result<Option<Listing>> {
     let Ok(listing) = listing(spec, destination) else { return Ok(None) };
     // A listing is empty only for a hub's cache, if the cache already holds all files. No file is then left to check.
@@ -180,6 +180,22 @@ pub fn objects(spec: &LoadSpec, model_dir: &Path, copy_dir: Option<&Path>) -> Re
         }
     }
     Err(Error::NothingRecorded { model_dir: model_dir.to_owned() })
+}
+
+/// Adds to the error of a start that the directory's copy is of no use, if that copy came from another endpoint.
+pub(crate) fn explain_other_endpoint(spec: &LoadSpec, model_dir: &Path, error: Error) -> Error {
+    let with_recorded =
+        |location: Location| Some((location.other_endpoint_in(model_dir)?, location.endpoint));
+    let Some((recorded, wanted)) = locations(spec).into_iter().find_map(with_recorded) else { return error };
+
+    let name =
+        |endpoint: String| if endpoint.is_empty() { "the default endpoint".to_owned() } else { endpoint };
+    Error::OtherEndpoint {
+        model_dir: model_dir.to_owned(),
+        recorded: name(recorded),
+        wanted: name(wanted),
+        source: Box::new(error),
+    }
 }
 
 /// The objects without a complete file in `model_dir`.

@@ -74,6 +74,7 @@ impl SourceError for Error {
             Self::ListingTimeout { .. } => Failure::Outage,
             Self::IncompleteUpdate { .. } => Failure::IncompleteSource,
             Self::Origin(error) => failure_of_request(error),
+            Self::OtherEndpoint { source, .. } => source.failure(),
             _ => Failure::Refusal,
         }
     }

@@ -24,6 +24,9 @@ pub struct Location {
     pub prefix: String,
     /// The whole URL, with its tag, digest or revision and without a final slash. It is stored in the ready files.
     pub url: String,
+    /// The address of the store, or nothing for the provider's default. It is stored in the ready files, because two
+    /// stores may have different models at the same URL.
+    pub endpoint: String,
     /// Whether only the whole URL identifies the version, for example because the URL names a revision.
     ///
     /// If so, a ready file without a URL does not match this location, even if its bucket and prefix do.
@@ -51,8 +54,25 @@ impl Location {
         self.contains(record) && accepts_bucket
     }
 
-    /// Whether the file of a record was loaded from exactly this URL.
+    /// Whether the file of a record was loaded from exactly this URL and endpoint.
     pub(super) fn is_url_of(&self, record: &ReadyRecord) -> bool {
+        self.has_url_of(record) && self.other_endpoint(record).is_none()
+    }
+
+    /// The endpoint of a record, if it is not this one. A record of an older release has none, and fits any.
+    pub(super) fn other_endpoint<'a>(&self, record: &'a ReadyRecord) -> Option<&'a str> {
+        record.loaded_from.endpoint.as_deref().filter(|endpoint| *endpoint != self.endpoint)
+    }
+
+    /// The endpoint from which a directory has the files of this URL, if that is not this location's endpoint.
+    #[must_use]
+    pub fn other_endpoint_in(&self, model_dir: &Path) -> Option<String> {
+        let records = listed_records(model_dir).ok()?;
+        let mut of_this_url = records.iter().filter(|record| self.has_url_of(record));
+        of_this_url.find_map(|record| self.other_endpoint(record)).map(str::to_owned)
+    }
+
+    fn has_url_of(&self, record: &ReadyRecord) -> bool {
         match &record.loaded_from {
             LoadedFrom { url: Some(url), .. } => *url == self.url,
             // The record has no URL, because an older release wrote it. Compare the bucket and the key, if they

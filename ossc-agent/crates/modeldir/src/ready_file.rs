@@ -105,6 +105,8 @@ pub(super) struct LoadedFrom {
     pub(super) bucket: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) endpoint: Option<String>,
 }
 
 /// Identifies an inode, even if the file system reuses its number.

@@ -192,6 +192,7 @@ fn report_for(config: &Config, result: Result<Download, Error>) -> Result<Report
             error @ Error::Load(
                 LoadError::Origin(_)
                 | LoadError::IncompleteUpdate { .. }
+                | LoadError::OtherEndpoint { .. }
                 | LoadError::VersionInUse { .. }
                 | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })
                 | LoadError::NotEnoughMemory { .. }

@@ -44,6 +44,7 @@ fn stops_any_load(error: &Error) -> bool {
                 | LoadError::ModelDir(ossc_modeldir::Error::NoSpace { .. })
                 | LoadError::ListingTimeout { .. }
                 | LoadError::IncompleteUpdate { .. }
+                | LoadError::OtherEndpoint { .. }
                 | LoadError::VersionInUse { .. }
         )
     )

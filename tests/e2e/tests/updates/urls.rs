@@ -1,14 +1,18 @@
-//! Tests that a program never starts on the copy of another URL.
+//! Tests that a program never starts on the copy of another URL or endpoint.
 
 use std::fs;
 
 use anyhow::ensure;
 use e2e::agent::{AgentCommand, exit};
+use e2e::origin::shards;
+use e2e::scratch::FileSystem;
+use e2e::test_node::TestNode;
 use e2e::user;
-use oss_server::Dialect;
+use oss_server::{Config, Dialect, Fault, Rule};
 
 use super::versions::named;
 use super::{CONFIG, SINGLE, Site, checkpoint, only, with};
+use crate::MIB;
 use crate::download::MISSING;
 use crate::recovery::keeper::wait_keeper_exit;
 
@@ -136,4 +140,31 @@ fn each_version_in_a_registry_has_its_own_default_directory() -> anyhow::Result<
     let folders = files.keys().filter_map(|name| name.split_once("-v"));
     ensure!(folders.map(|(_, rest)| rest).eq(["0.5b/model.gguf", "7b/model.gguf"]), "{files:?}");
     Ok(())
+}
+
+#[test]
+fn a_copy_belongs_to_the_endpoint_that_has_last_listed_it() -> anyhow::Result<()> {
+    let new_node = || TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB));
+    let (staging, production) = (new_node()?, new_node()?);
+    let [first, second] = [&staging, &production].map(|node| node.origin().server().endpoint());
+    let run = staging.agent().subcommand("run").command(["true"]);
+    run.run()?.expect_status(exit::OK)?;
+
+    let moved = run.clone().env("OSS_ENDPOINT", &second);
+    let outage = Rule::new(Fault::Error { status: 404, code: "NoSuchBucket".into() });
+    let failure = production.origin().server().faults().add(outage.clone());
+    for (start, status) in [(moved.clone(), exit::REFUSED), (moved.clone().arg("--offline"), exit::LOCAL)] {
+        let ended = start.run()?;
+        ended.expect_status(status)?;
+        ended.expect_event("agent_failed", &[&format!("came from {first} and not from {second}")])?;
+    }
+
+    // The second store has the same files, so the copy becomes its own without a download.
+    failure.remove();
+    moved.run()?.expect_status(exit::OK)?;
+    ensure!(production.origin().bytes_sent() < MIB, "the same files were fetched again");
+
+    production.origin().server().faults().add(outage);
+    moved.run()?.expect_event("recorded_model_used", &["NoSuchBucket"])?;
+    run.arg("--offline").run()?.expect_status(exit::LOCAL)
 }

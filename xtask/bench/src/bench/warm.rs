@@ -56,10 +56,10 @@ pub(super) fn report(rounds: usize, conditions: &Conditions, scratch: &Path) -> 
     let mut sections = String::new();
     for (name, directory) in &disks {
         fs::create_dir_all(directory)?;
-        load(&bucket, directory)?;
+        let endpoint = load(&bucket, directory)?;
         let mut results = Vec::new();
         for round in 0..=rounds {
-            let result = run_round(&reader, &model, directory)?;
+            let result = run_round(&reader, &model, directory, &endpoint)?;
             eprintln!("{name}, round {round}: {result:?}");
             // The first round is the warm-up.
             results.extend((round > 0).then_some(result));
@@ -81,18 +81,19 @@ pub(super) fn report(rounds: usize, conditions: &Conditions, scratch: &Path) -> 
     ))
 }
 
-/// Loads the model with the agent.
-fn load(bucket: &Path, directory: &Path) -> Result<()> {
+/// Loads the model with the agent. Returns the endpoint to which the copy belongs.
+fn load(bucket: &Path, directory: &Path) -> Result<String> {
     let settings = Settings { directory: Some(bucket.to_owned()), public: true, ..Settings::default() };
     let server = Server::start(&settings)?;
     let options =
         Options { program: None, connections: Some(CONNECTIONS), sources: "", keeps_running: false };
     let mut agent = Agent::start(&server, options, directory)?;
     agent.wait_complete()?;
-    agent.wait_exit()
+    agent.wait_exit()?;
+    Ok(server.endpoint().to_owned())
 }
 
-fn run_round(reader: &Reader, model: &Engine, directory: &Path) -> Result<Round> {
+fn run_round(reader: &Reader, model: &Engine, directory: &Path, endpoint: &str) -> Result<Round> {
     let models = directory.join("models");
     let files: Vec<PathBuf> = model.files.iter().map(|name| models.join(name)).collect();
     let mut round = Round::default();
@@ -119,7 +120,7 @@ fn run_round(reader: &Reader, model: &Engine, directory: &Path) -> Result<Round>
         let _memory = reset_page_cache(model.bytes)?;
         let mut agent = cmd::die_with_parent(cmd::root().join("target/release/ossc-agent"));
         agent.args(["--offline", "--oss-path", &format!("oss://{BUCKET}/{PREFIX}")]);
-        agent.args(["--oss-endpoint", "http://127.0.0.1:9", "--log-level", "error", "--model-dir"]);
+        agent.args(["--oss-endpoint", endpoint, "--log-level", "error", "--model-dir"]);
         agent.arg(&models).arg("--state-dir").arg(directory.join("state"));
         let program = program();
         *with_agent = run(agent.arg("--").arg(program.get_program()).args(program.get_args()))?;

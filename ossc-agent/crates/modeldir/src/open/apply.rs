@@ -348,9 +348,11 @@ impl Start {
     /// Where an object comes from. This is the location that listed it, or else the location that its ready file names.
     fn loaded_from(&self, object: &Object, plan: &FilePlan) -> LoadedFrom {
         match (self.location(object), plan) {
-            (Some(location), _) => {
-                LoadedFrom { bucket: Some(location.bucket.clone()), url: Some(location.url.clone()) }
-            }
+            (Some(location), _) => LoadedFrom {
+                bucket: Some(location.bucket.clone()),
+                url: Some(location.url.clone()),
+                endpoint: Some(location.endpoint.clone()),
+            },
             (_, FilePlan::Keep { record, .. } | FilePlan::Resume { record, .. }) => {
                 record.loaded_from.clone()
             }
@@ -500,11 +502,12 @@ impl Start {
         })
     }
 
-    /// Whether an object's key or URL differs from the key or URL from which its file was loaded.
+    /// Whether an object's key, URL or endpoint differs from that from which its file was loaded.
     fn has_moved(&self, record: &ReadyRecord, object: &Object) -> bool {
         let is_other_url = |location: &Location| {
             // The ready files of some releases record no URL. `needs_url` says whether that counts as a difference.
             record.loaded_from.url.as_ref().map_or(location.needs_url, |url| *url != location.url)
+                || location.other_endpoint(record).is_some()
         };
         record.object.key != object.key || self.location(object).is_some_and(is_other_url)
     }

@@ -154,6 +154,7 @@ fn the_mode_decides_which_unlisted_files_may_go() {
         bucket: "bucket".to_owned(),
         prefix: "model/".to_owned(),
         url: "oss://bucket/model".to_owned(),
+        endpoint: String::new(),
         needs_url: false,
     };
     for (objects_from, gating, role, scope, may_update) in [

@@ -119,7 +119,13 @@ impl Drop for Mount {
 
 pub(super) fn location(bucket: &str, prefix: &str) -> Location {
     let url = format!("oss://{bucket}/{}", prefix.trim_end_matches('/'));
-    Location { bucket: bucket.to_owned(), prefix: prefix.to_owned(), url, needs_url: false }
+    Location {
+        bucket: bucket.to_owned(),
+        prefix: prefix.to_owned(),
+        url,
+        endpoint: String::new(),
+        needs_url: false,
+    }
 }
 
 pub(super) fn object(name: &str, size: u64) -> Object {
