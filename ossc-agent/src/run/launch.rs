@@ -25,7 +25,6 @@ use crate::agent::{FirstLine, Outcome, RUN_VARIABLES};
 use crate::error::Error;
 use ossc_config::{Config, Environment, Flags, HubClient};
 use ossc_load::Destination;
-use ossc_modeldir::is_locked;
 use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::start_state;
@@ -271,12 +270,7 @@ fn start_alone(config: &Config, cause: &str) -> Next {
         if config.run.is_companion { FirstLine::UrlKept { cause } } else { FirstLine::Alone { cause } };
     line.log(config);
 
-    // A killed load leaves the branch at an incomplete commit, which the client cannot complete in an outage.
-    let destination = Destination::of(config);
-    let is_in_hub_cache = config.hub_cache.is_some();
-    if is_in_hub_cache && destination.has_load_to_withdraw(config) && !is_locked(destination.model_dir()) {
-        destination.withdraw_load(config, None);
-    }
+    Destination::of(config).withdraw_killed_load(config);
     Next::ExecuteAlone
 }
 

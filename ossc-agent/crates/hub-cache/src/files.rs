@@ -471,6 +471,12 @@ impl HubFiles {
         self.show(model.files())
     }
 
+    /// Records the commit of the branch, so that the branch returns to it if the load ends incomplete, whoever has moved
+    /// it meanwhile.
+    pub fn remember_commit(&self) -> Result<()> {
+        reference::remember(&self.cache, &self.commit)
+    }
+
     /// Records the state of the branch, so that it can be restored if the load ends incomplete.
     fn remember_reference(&self) -> Result<()> {
         // A client that moves the reference itself does so before the snapshot is complete, too.

@@ -21,8 +21,13 @@ use ossc_spec::LoadSpec;
 /// If the model is clearly unusable: no file exists, a checkpoint has only some of its shards, or an earlier download
 /// did not finish.
 pub fn use_local_files(spec: &LoadSpec) -> Result<()> {
-    // The client of a hub checks its cache by itself.
-    let Destination::Directory(model_dir) = &Destination::of(spec) else { return Ok(()) };
+    let destination = Destination::of(spec);
+    let Destination::Directory(model_dir) = &destination else {
+        // The client of a hub checks its cache by itself.
+        destination.withdraw_killed_load(spec);
+        return Ok(());
+    };
+
     let Some(objects) = recorded::local_objects(spec, model_dir) else {
         let error = Error::NothingRecorded { model_dir: model_dir.clone() };
         return Err(recorded::explain_other_endpoint(spec, model_dir, error));

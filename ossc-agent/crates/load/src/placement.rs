@@ -79,6 +79,10 @@ impl Placement {
         }
 
         if let Some(hub) = &self.hub {
+            // The program's client moves the branch to the new commit, whose placeholders lead nowhere after a kill.
+            if !self.model.is_complete() {
+                hub.remember_commit().map_err(io::Error::other)?;
+            }
             hub.show_all(&self.model).map_err(io::Error::other)?;
         }
 

@@ -122,6 +122,17 @@ impl Destination {
         }
     }
 
+    /// Withdraws a killed load from a hub's cache, before a program starts that may find the hub down. Such a load has
+    /// left the branch at an incomplete commit.
+    pub fn withdraw_killed_load(&self, spec: &LoadSpec) {
+        if self.moves_files()
+            && self.has_load_to_withdraw(spec)
+            && !ossc_modeldir::is_locked(self.model_dir())
+        {
+            self.withdraw_load(spec, None);
+        }
+    }
+
     /// Points the branch of a hub's cache back to its earlier commit, if a killed update has left it at an incomplete
     /// one. Returns whether the branch has moved.
     pub(crate) fn withdraw_killed_update(&self, spec: &LoadSpec) -> bool {

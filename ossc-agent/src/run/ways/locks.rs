@@ -23,13 +23,14 @@ use ossc_base::{Object, error_chain};
 use ossc_config::{Config, Environment, HubCache};
 use ossc_hub_cache::BlobLocks;
 use ossc_load::download::DownloadObserver;
-use ossc_load::{Plan, SourceAnswer};
+use ossc_load::{Destination, Plan, SourceAnswer};
 
 /// Lets the loader begin the download, and does not wait for it.
 pub(in crate::run) fn start(model: &Model, loader: &Loader) -> Attempt {
     // If another process is loading this model, make that load keep running for this program too. Do this first,
     // because the loader's own load would be mistaken for the load of another process.
     program::join_load(&model.config);
+    Destination::of(&model.config).withdraw_killed_load(&model.config);
 
     match loader.begin(Phase::Locks(model.load_job())).and_then(program::pass_on) {
         // The program needs no additional environment variables.

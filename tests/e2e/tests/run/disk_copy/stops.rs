@@ -144,6 +144,37 @@ head -n 1 "snapshots/$(cat refs/main)/tiny.gguf"
 }
 
 #[test]
+fn the_earlier_commit_returns_after_huggingface_hub_has_moved_the_branch_to_a_killed_update_slow()
+-> anyhow::Result<()> {
+    for is_downloaded_first in [false, true] {
+        let site = Site::new(Dialect::HuggingFace, SMALL_BYTES)?;
+        let server = site.machine.site.origin().server();
+        let download = site.machine.run().subcommand("download").arg(site.machine.site.origin().path());
+        download.run()?.expect_status(exit::OK)?;
+        let branch = site.machine.model().join("refs/main");
+        let earlier = fs::read_to_string(&branch)?;
+
+        site.publish("v2")?;
+        let _stall = server.faults().add(Machine::stall("*1-of*"));
+        let mut running = site.begin(site.start())?;
+        eventually(|| {
+            ensure!(fs::read_to_string(&branch)? != earlier, "the client has not moved the branch");
+            Ok(())
+        })?;
+        site.machine.kill_all(&mut running)?;
+
+        server.set_refusing(true)?;
+        if is_downloaded_first {
+            let cached = download.arg("--cache").run()?;
+            cached.expect_status(exit::OK)?;
+            ensure!(cached.output.contains(&earlier), "{}", cached.output);
+        }
+        site.expect(&site.run(&site.start())?, "v1", "disk")?;
+    }
+    Ok(())
+}
+
+#[test]
 fn llama_cpp_works_alone_after_a_model_in_memory_was_killed_slow() -> anyhow::Result<()> {
     llama::install()?;
     let machine = llama::ROWS[0].create()?;
