@@ -70,6 +70,8 @@ pub struct ModelFiles {
     pub(super) needs_sync: AtomicBool,
     /// See [`StartOptions::skips_sync`](crate::StartOptions::skips_sync).
     pub(super) skips_sync: bool,
+    /// See [`StartOptions::gating`](crate::StartOptions::gating).
+    pub(super) gating: crate::Gating,
     /// The user who gets the files in `give_to_owner`.
     pub(super) owner: Option<Owner>,
 }
@@ -397,6 +399,7 @@ impl ModelFiles {
             is_sync_cancelled: AtomicBool::new(false),
             needs_sync: AtomicBool::new(false),
             skips_sync: false,
+            gating: crate::Gating::Ungated,
             owner: None,
         }
     }

@@ -388,8 +388,8 @@ impl ModelFiles {
     /// already be written, and no gate may be blocking readers.
     pub fn roll_back_update(&self) -> Result<()> {
         let was_restored = restore(&self.directories)?;
-        if was_restored {
-            // The link below `/run/ossc` tells waiting containers that a whole model is visible again.
+        if was_restored && self.gating == crate::Gating::Gated {
+            // An agent's link below `/run/ossc` tells waiting containers that a whole model is visible again.
             self.create_link();
         }
         Ok(())

@@ -148,6 +148,7 @@ impl Start {
             is_sync_cancelled: AtomicBool::new(false),
             needs_sync: AtomicBool::new(false),
             skips_sync: self.options.skips_sync,
+            gating: self.options.gating,
             owner: self.options.owner,
         })
     }
