@@ -211,8 +211,8 @@ impl Launcher<'_> {
         program::mark_version_in_use(config);
 
         variables.extend(config.run.variables.iter().cloned());
-        // The loader runs for as long as the program has processes. This variable lets it find these processes, including
-        // the workers that `ray start` leaves in the background.
+        // The loader runs for as long as the program has processes. This variable lets it find these processes,
+        // including the workers that `ray start` leaves in the background.
         if serve::is_wanted(config) || config.run.is_ray_node {
             variables.push(program::mark(self.loader.program()));
         }

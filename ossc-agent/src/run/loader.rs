@@ -1,8 +1,8 @@
 //! Starts the loader, the background process of `ossc-agent run`, and hands it work.
 //!
-//! The launcher normally replaces itself with the user's program. Work that must continue beside the program runs in the
-//! [`Loader`], a second `ossc-agent` process with the hidden command [`SUBCOMMAND`]. Each piece of work is a [`Phase`].
-//! This file is the launcher's side, and `phases` is the loader's.
+//! The launcher normally replaces itself with the user's program. Work that must continue beside the program runs in
+//! the [`Loader`], a second `ossc-agent` process with the hidden command [`SUBCOMMAND`]. Each piece of work is a
+//! [`Phase`]. This file is the launcher's side, and `phases` is the loader's.
 //!
 //! The loader's standard input is a socket. For each phase, the launcher passes a new socket through it, and writes the
 //! [`Job`] to that new socket. Secrets travel only in jobs, never in the loader's arguments or environment.

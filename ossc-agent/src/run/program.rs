@@ -124,8 +124,8 @@ impl Lifeline {
 
 /// Keeps the loader from being the last writer of the caller's pipe.
 ///
-/// ssh and CI runners read the output of `run` to its end. A program that sends its own output elsewhere expects them to
-/// go on, although it still runs. Only a download that still fetches is worth their wait, because it may fail.
+/// ssh and CI runners read the output of `run` to its end. A program that sends its own output elsewhere expects them
+/// to go on, although it still runs. Only a download that still fetches is worth their wait, because it may fail.
 pub(super) struct OutputWatch {
     program: u32,
     pace: Pace,

@@ -34,8 +34,8 @@ use ossc_trace::pace::Pace;
 use ossc_trace::readiness::{Activity, Guess, Readiness, State};
 use ossc_trace::ready_command::ReadyCommand;
 
-/// How often to check whether the program has exited. The timer must end soon after the program, because the loader shares
-/// the program's standard error, and the program's caller may be waiting for that to close.
+/// How often to check whether the program has exited. The timer must end soon after the program, because the loader
+/// shares the program's standard error, and the program's caller may be waiting for that to close.
 const TICK: Duration = Duration::from_millis(20);
 /// Minimum pause between two polls of the program's files and threads, or of its ports.
 const MIN_PAUSE: Duration = Duration::from_millis(100);

@@ -29,7 +29,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-use super::collect::{CompleteModel, Detail, StatusCollector};
+use super::collect::{Detail, StatusCollector};
+use super::complete_model::CompleteModel;
 use super::prometheus;
 use super::snapshot::Snapshot;
 use ossc_base::text::escape_control;

@@ -4,8 +4,6 @@
 //! only reads counters and copies state, and never changes the load. Once per second, it also records a *sample* of
 //! the bytes received so far. The speeds are computed from these samples.
 
-mod complete;
-
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -13,7 +11,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 
-pub use self::complete::CompleteModel;
 use super::reader_positions::PositionTracker;
 use super::snapshot::{
     AgentInfo, BlockProgress, ByteProgress, Connections, DiskBottleneck, DisplacedFile, EvictionStats,
@@ -49,7 +46,7 @@ const MAX_NODES: usize = 256;
 /// programs have changed. The status counts all waiting readers, even if it lists only some.
 const MAX_LISTED: usize = 64;
 /// Maximum number of files in the status. A list of a million entries, once per second, would be useless.
-const MAX_FILES: usize = 4096;
+pub(super) const MAX_FILES: usize = 4096;
 
 /// Facts about a load that never change.
 #[derive(Debug)]
@@ -509,7 +506,7 @@ impl StatusCollector {
     }
 }
 
-fn agent_info(kind: LoaderKind, start_time: SystemTime, uptime: Duration) -> AgentInfo {
+pub(super) fn agent_info(kind: LoaderKind, start_time: SystemTime, uptime: Duration) -> AgentInfo {
     AgentInfo {
         kind,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -535,7 +532,7 @@ fn block_progress(files: &[Arc<File>]) -> BlockProgress {
 }
 
 /// Collects the statistics of the exchange of blocks with other nodes.
-fn peer_sharing(peers: &Peers) -> PeerSharing {
+pub(super) fn peer_sharing(peers: &Peers) -> PeerSharing {
     let (members, quarantined) = peers.peer_counts();
     let PeerStats { bytes, requests } = peers.stats();
 
@@ -572,7 +569,7 @@ fn load_state(state: &FileState) -> LoadState {
 }
 
 /// The letter that stands for a block's state in [`FileStatus::blocks`]. The letters are documented there.
-fn block_symbol(state: BlockState) -> u8 {
+pub(super) fn block_symbol(state: BlockState) -> u8 {
     match state {
         BlockState::Missing => b'-',
         BlockState::Fetching => b'f',
@@ -603,7 +600,7 @@ fn ready_bytes(layout: Layout, blocks: &[u8]) -> u64 {
 }
 
 /// Encodes `aaab` as `a3b1`.
-fn run_length_encode(letters: &[u8]) -> String {
+pub(super) fn run_length_encode(letters: &[u8]) -> String {
     let runs = letters.chunk_by(|a, b| a == b);
     runs.filter_map(|run| Some(format!("{}{}", char::from(*run.first()?), run.len()))).collect()
 }

@@ -10,6 +10,7 @@
 mod answer;
 mod client;
 mod collect;
+mod complete_model;
 mod discovery;
 mod progress;
 mod prometheus;
@@ -21,7 +22,8 @@ mod text;
 
 pub use answer::{EvictRequest, EvictResult, PrefetchResult, ServerState, own_host_names};
 pub use client::{Client, Error};
-pub use collect::{CompleteModel, LoadComponents, LoadInfo, StatusCollector};
+pub use collect::{LoadComponents, LoadInfo, StatusCollector};
+pub use complete_model::CompleteModel;
 pub use progress::ProgressReporter;
 pub use reader_positions::PositionTracker;
 pub use server::{Server, serve_complete};

@@ -14,7 +14,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-use super::collect::{CompleteModel, Detail, StatusCollector};
+use super::collect::{Detail, StatusCollector};
+use super::complete_model::CompleteModel;
 use super::snapshot::{PeerSharing, Snapshot, WarmupStats};
 use ossc_telemetry::metrics::Labels;
 

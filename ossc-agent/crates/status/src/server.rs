@@ -36,7 +36,8 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use super::answer::{self, CONTROL_SOCKET, Listener, ServerState, Subject};
-use super::collect::{CompleteModel, SAMPLE_INTERVAL};
+use super::collect::SAMPLE_INTERVAL;
+use super::complete_model::CompleteModel;
 use super::discovery::{self, SocketKind};
 use super::snapshot::LoaderKind;
 use ossc_sys::{privileges, procfs, unix_socket};

@@ -1,4 +1,4 @@
-//! Tracks what the loader's phases still need, so that the loader can give up the rest.
+//! Tracks what the loader's phases still need, so that it gives up the rest.
 //!
 //! The loader may live as long as its program, and must not be in anybody's way meanwhile. But its working directory
 //! keeps a file system from being unmounted, and its standard error keeps the caller of `run` reading. Both belong to

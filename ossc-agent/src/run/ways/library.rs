@@ -1,7 +1,7 @@
 //! Starts a program before its model is downloaded, with a library that makes it wait.
 //!
-//! The launcher loads the library into the program with `LD_PRELOAD`. When the program accesses a file of the model, the
-//! library waits until the bytes have arrived. The loader fetches the model and answers the library
+//! The launcher loads the library into the program with `LD_PRELOAD`. When the program accesses a file of the model,
+//! the library waits until the bytes have arrived. The loader fetches the model and answers the library
 //! (`preload::downloader`). This file is the launcher's part.
 
 use std::io;

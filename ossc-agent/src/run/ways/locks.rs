@@ -3,9 +3,9 @@
 //! The hub's client huggingface_hub takes a lock file in its cache before it downloads a file, and waits if another
 //! process holds that lock.
 //!
-//! `ossc-agent run` makes use of this. Its loader takes the lock of each missing file and downloads the file. It releases
-//! the lock when the file is complete, and the client then finds the file in the cache. If the loader fails or is
-//! killed, the client gets the locks and downloads the rest.
+//! `ossc-agent run` makes use of this. Its loader takes the lock of each missing file and downloads the file. It
+//! releases the lock when the file is complete, and the client then finds the file in the cache. If the loader fails or
+//! is killed, the client gets the locks and downloads the rest.
 
 use std::fs::File;
 

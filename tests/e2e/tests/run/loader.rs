@@ -1,4 +1,4 @@
-//! Tests of the one process that works beside the program, and of what it gives up.
+//! Tests of the loader, the one process that works beside the program.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};

@@ -4,8 +4,8 @@
 
 use std::time::SystemTime;
 
-use super::{MAX_FILES, agent_info, block_symbol, peer_sharing, run_length_encode};
-use crate::snapshot::{BlockProgress, ByteProgress, FileStatus, LoadState, LoaderKind, Snapshot, VERSION};
+use super::collect::{MAX_FILES, agent_info, block_symbol, peer_sharing, run_length_encode};
+use super::snapshot::{BlockProgress, ByteProgress, FileStatus, LoadState, LoaderKind, Snapshot, VERSION};
 use ossc_base::Layout;
 use ossc_fetch::BlockState;
 use ossc_peer::Peers;
