@@ -29,7 +29,7 @@ use super::progress::{BlockState, Event};
 use super::queue::{AfterBlock, Queue};
 use super::rate_limit::{RateLimiter, max_reads};
 use super::request_size;
-use super::retry::{Refusals, RetryPolicy};
+use super::retry::{RetryPolicy, Step, Stop, Tries};
 use super::scheduler::BlockScheduler;
 use super::stall_detector::StallDetector;
 use super::sync::Lock;
@@ -100,7 +100,7 @@ pub(super) struct FetchContext {
     pub(super) write_error: OnceLock<Errno>,
     /// Notified when a write fails for lack of space.
     pub(super) disk_full: Notify,
-    pub(super) refusals: Lock<Refusals>,
+    pub(super) tries: Tries,
     /// A single permit, so that the ready files of complete files are written one by one. A ready file is the record
     /// on disk of which blocks of a file are downloaded.
     pub(super) ready_file_permit: Semaphore,
@@ -178,7 +178,7 @@ impl FetchContext {
             write_error: OnceLock::new(),
             disk_full: Notify::new(),
             last_failure: Lock::default(),
-            refusals: Lock::new(Refusals::new(config.refusal_timeout)),
+            tries: Tries::new(retry),
             peers,
             ready_file_permit: Semaphore::new(1),
             unrecorded: Lock::default(),
@@ -264,6 +264,7 @@ impl FetchContext {
     /// Releases the block's readers, and lets a hasher thread add the block to the file's digest.
     pub(super) fn block_ready(&self, file: &Arc<File>, block: BlockIndex, source: BlockState) -> AfterBlock {
         self.arrived.with(|blocks| blocks.remove(&(file.id(), block)));
+        self.tries.on_success(Step::Block(file.id(), block));
         let after_block = self.queue.block_ready(file.id(), block, source);
         self.release_readers_of_parts(file);
 
@@ -306,9 +307,9 @@ impl FetchContext {
         self.last_failure.with(|last| *last = LastFailure::new(error));
     }
 
-    /// Reports a file as refused if `error`, which ended the last try of a request for it, is no outage.
-    pub(super) fn report_last_try(&self, file: FileId, error: &RequestError) {
-        if error.is_hopeless() {
+    /// Reports a file as refused if `error`, which ended the last try of one of its steps, ends the load.
+    pub(super) fn report_last_try(&self, file: FileId, stop: Stop, error: &RequestError) {
+        if stop.ends_load {
             self.send_event(Event::Refused(file, error_chain(error)));
         }
     }

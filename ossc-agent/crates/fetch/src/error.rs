@@ -13,7 +13,9 @@ use std::time::Instant;
 
 use nix::errno::Errno;
 
+use super::retry::Failure;
 use ossc_base::{ByteRange, Digest, FileId, error_chain};
+use ossc_modeldir::Error as FileError;
 use ossc_origin::{Error as OriginError, ServiceError};
 
 /// A worker thread could not be started.
@@ -90,14 +92,30 @@ impl RequestError {
         }
     }
 
-    /// Whether waiting cannot help if the last try of a request ends with this error.
-    ///
-    /// A load that exits when it is complete waits for the end of an outage. It must not wait for a server whose
-    /// responses are all invalid, or keep fetching bytes that it loses each time.
-    pub(super) fn is_hopeless(&self) -> bool {
-        let is_futile = matches!(self, Self::Origin(OriginError::Protocol { .. }) | Self::LostBytes);
-        is_futile || self.action() == RetryAction::GiveUp
+    /// The kind of this failure, for the rule in [`crate::retry`]. A broken connection counts as an outage here, because
+    /// only its [`Transfer`](crate::transfer::Transfer) knows whether the source had answered.
+    pub(super) fn failure(&self) -> Failure {
+        match (self, self.action()) {
+            (Self::Write(error), _) if matches!(write_errno(error), Errno::ENOSPC | Errno::EDQUOT) => {
+                Failure::DiskFull
+            }
+            (Self::Write(_), _) => Failure::Unwritable,
+            (Self::LostBytes, _) => Failure::LostBytes,
+            (Self::Origin(OriginError::Protocol { .. }), _) => Failure::InvalidResponse,
+            (_, RetryAction::TryAgain) => Failure::Outage,
+            (_, RetryAction::SlowDown) => Failure::Throttled,
+            (_, RetryAction::GiveUp | RetryAction::GiveUpFile) => Failure::Refused,
+        }
     }
+}
+
+/// The errno with which a write failed.
+pub(super) fn write_errno(error: &FileError) -> Errno {
+    let os_error = match error {
+        FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
+        _ => None,
+    };
+    os_error.map_or(Errno::EIO, Errno::from_raw)
 }
 
 /// Underlying error of any type.
@@ -231,11 +249,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_outage_is_waited_for_after_the_last_try() {
+    fn errors_have_their_kinds_of_failure() {
         let invalid = OriginError::Protocol { target: String::new(), reason: String::new() };
-        assert!(RequestError::from(invalid).is_hopeless());
-        assert!(RequestError::LostBytes.is_hopeless());
-        assert!(!RequestError::Stalled { silent: false }.is_hopeless());
+        let write = |errno: Errno| FileError::io("write", "file".as_ref())(io::Error::from(errno)).into();
+        for (error, failure) in [
+            (invalid.into(), Failure::InvalidResponse),
+            (RequestError::LostBytes, Failure::LostBytes),
+            (RequestError::Stalled { silent: false }, Failure::Outage),
+            (write(Errno::ENOSPC), Failure::DiskFull),
+            (write(Errno::EROFS), Failure::Unwritable),
+        ] {
+            assert_eq!(error.failure(), failure, "{error}");
+        }
     }
 
     #[test]

@@ -90,9 +90,15 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
                 fetch.received(body, Ok(()));
                 return PeerFetch::Done;
             }
-            // The local file cannot be written, so another source would not help.
-            Err(error @ RequestError::Write(_)) => {
-                transfer.fail(error);
+            // The fault is on this machine, so the peer is not to blame, and another source would not help.
+            Err(error @ (RequestError::Write(_) | RequestError::LostBytes)) => {
+                // The peers must no longer count the block as being fetched when it is handed out again.
+                drop((body, fetch));
+                if let Some(wait) = transfer.on_failure(error) {
+                    // The wait ends early if the load shuts down.
+                    tokio::time::timeout(wait, shared.reached(ShutdownPhase::Draining)).await.ok();
+                    transfer.give_back();
+                }
                 return PeerFetch::Done;
             }
             Err(RequestError::Peer(error)) => error,

@@ -17,10 +17,9 @@ pub enum Event {
     ///
     /// The event is not sent for files that were already complete when the agent started.
     Complete(FileId),
-    /// The object store refuses to send bytes of the file, for the given reason, and an immediate retry cannot help.
+    /// A step of the file has had its last try, for the given reason, and waiting is not expected to help.
     ///
-    /// The bytes are requested again as soon as a process tries to read them, and otherwise after
-    /// `Config::retry_pause`.
+    /// The bytes are requested again as soon as a process tries to read them, and otherwise after a pause.
     Refused(FileId, String),
     /// The file cannot be completed, because its object was replaced or its bytes are wrong. The event is sent once
     /// per file. The file's ready blocks stay ready, unless its bytes are wrong.

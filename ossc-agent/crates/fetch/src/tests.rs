@@ -1,5 +1,6 @@
 //! Tests of the queue and the workers, with a scripted source and real files.
 
+mod endings;
 mod fake;
 mod hedging;
 mod in_memory;
@@ -39,6 +40,7 @@ const FAST_RETRY: RetryPolicy = RetryPolicy {
     ),
     retry_pause: RETRY_PAUSE,
     reader_timeout: None,
+    refusal_timeout: Duration::ZERO,
     // Far longer than any test holds a response.
     stall_timeout: Duration::from_secs(3600),
 };

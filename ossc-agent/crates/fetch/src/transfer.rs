@@ -29,12 +29,13 @@ use tokio::time::timeout;
 use super::buffers::{Chunks, MIN_CHUNK_SIZE};
 use super::connection::{Body, Connection};
 use super::context::FetchContext;
-use super::error::{Cause, FetchError, RequestError};
+use super::error::{Cause, FetchError, RequestError, write_errno};
 use super::nic_balancer::RxSnapshot;
 use super::parts::Part;
 use super::progress::BlockState;
 use super::queue::AfterBlock;
 use super::request_meter::RequestMeter;
+use super::retry::{Failure, Step, Stop, Verdict};
 use super::stall_detector::{Timeout, WaitKind};
 use super::terms::{TermRequest, xet_is_slower};
 use ossc_base::{BlockIndex, ByteRange, Extent, Layout};
@@ -118,6 +119,8 @@ pub(super) struct Transfer<'a> {
     /// Offset of the next missing byte. It lies in the first block of `remaining`, or equals `end`.
     pub(super) position: u64,
     end: u64,
+    /// The value of `position` when [`Self::take_progress`] last found progress.
+    last_progress: u64,
     /// Generation of the file before the first byte was written. The generation is a counter that changes when the
     /// file is evicted or loses bytes. A change tells the transfer that its earlier writes may be gone.
     generation: u32,
@@ -131,7 +134,7 @@ pub(super) struct Transfer<'a> {
     stalls: u32,
     consecutive_stalls: u32,
     /// Whether the scheduler may have marked the first remaining block as failing, which means that its requests fail
-    /// and are being retried. The transfer removes that mark as soon as bytes arrive.
+    /// and are being retried. The transfer removes that mark as soon as new bytes arrive.
     ///
     /// The field starts as true, because an earlier transfer may have set the mark for the same block.
     is_failing: bool,
@@ -161,6 +164,7 @@ impl<'a> Transfer<'a> {
             remaining: extent,
             position: range.start(),
             end: range.end(),
+            last_progress: range.start(),
             generation: file.generation(),
             crc64: Crc64::new(file.object().polynomial),
             allowed: 0,
@@ -187,6 +191,7 @@ impl<'a> Transfer<'a> {
     /// Restarts the first remaining block, so that it does not mix the bytes of two senders.
     pub(super) fn restart_block(&mut self) {
         self.position = self.layout.range_of(self.block()).start();
+        self.last_progress = self.position;
         self.crc64 = Crc64::new(self.file.object().polynomial);
     }
 
@@ -423,7 +428,8 @@ impl<'a> Transfer<'a> {
             if let Sender::Part(_) = sender {
                 continue;
             }
-            if self.is_failing {
+            // Bytes that an earlier try has fetched too do not restart the timeout of the block's readers.
+            if self.is_failing && self.shared.tries.is_further(self.step(), self.position) {
                 self.set_failing(false);
             }
             let is_block_written = self.position == self.block_end();
@@ -794,17 +800,79 @@ impl<'a> Transfer<'a> {
         self.shared.queue.give_back(&self.remaining);
     }
 
+    /// The step of the load that this transfer is at.
+    pub(super) fn step(&self) -> Step {
+        Step::Block(self.file.id(), self.block())
+    }
+
+    /// Counts a failed try of the first remaining block, and returns the wait before the next try.
+    ///
+    /// Returns `None` if that was the last try. The remaining blocks are then back in the queue.
+    pub(super) fn on_failure(&mut self, error: RequestError) -> Option<Duration> {
+        let tries = &self.shared.tries;
+        let has_progressed = self.take_progress();
+        if has_progressed {
+            tries.reset_count(self.step());
+        }
+
+        // A store that answers, and then fails to send any new bytes, is not down.
+        let has_answered = !self.latency.is_zero();
+        let failure = match error.failure() {
+            Failure::Outage if has_answered && !has_progressed => Failure::LostBytes,
+            failure => failure,
+        };
+        if !matches!(failure, Failure::Refused | Failure::DiskFull | Failure::Unwritable) {
+            self.mark_failing(&error);
+        }
+
+        match tries.on_failure(self.step(), failure, self.position) {
+            Verdict::Retry(wait) => Some(wait),
+            Verdict::Stop(stop) => {
+                self.stop(stop, error);
+                None
+            }
+        }
+    }
+
+    /// Whether the transfer has made progress since the last call that returned true.
+    ///
+    /// Progress is a finished block, or at least one small chunk. A source that sends a few bytes for each connection
+    /// would otherwise keep a load going for years.
+    fn take_progress(&mut self) -> bool {
+        let has_finished_block = self.layout.range_of(self.block()).start() > self.last_progress;
+        let has_progressed = has_finished_block || self.position >= self.last_progress + MIN_CHUNK_SIZE;
+        if has_progressed {
+            self.last_progress = self.position;
+        }
+        has_progressed
+    }
+
+    /// Ends the transfer after its last try. If readers keep waiting, the blocks go back to the queue. Otherwise the
+    /// first block fails, unless it has already arrived in another way.
+    fn stop(&self, stop: Stop, error: RequestError) {
+        if let RequestError::Write(source) = &error {
+            self.record_write_error(source);
+        }
+        if !self.is_in_flight() {
+            return self.give_back();
+        }
+
+        self.shared.report_last_try(self.file.id(), stop, &error);
+        if stop.readers_wait {
+            self.shared.queue.back_off(&self.remaining, stop.pause);
+        } else {
+            self.fail(error, stop.pause);
+        }
+    }
+
     /// Fails the first remaining block. Its readers receive an errno, and the failure is logged once.
-    pub(super) fn fail(&self, error: RequestError) {
+    fn fail(&self, error: RequestError, pause: Duration) {
         let shared = self.shared;
         let key = self.file.object().key.clone();
         let range = self.failed_range();
 
         let failure = FetchError::new(match error {
-            RequestError::Write(source) => {
-                self.record_write_error(&source);
-                Cause::Write { key, range, source }
-            }
+            RequestError::Write(source) => Cause::Write { key, range, source },
             source => Cause::Origin { key, range, source },
         });
         // This file may never be verified now, so other files must stop waiting for its verification.
@@ -814,8 +882,7 @@ impl<'a> Transfer<'a> {
         let cause = failure.error_chain();
         // Each new demand retries the block. Only the first failure is logged as an error, so that the retries do not
         // repeat the message.
-        let is_first_failure =
-            shared.queue.fail_extent(&self.remaining, &failure, shared.retry_policy.retry_pause);
+        let is_first_failure = shared.queue.fail_extent(&self.remaining, &failure, pause);
         if is_first_failure {
             tracing::error!(
                 event = "block_failed",
@@ -836,12 +903,7 @@ impl<'a> Transfer<'a> {
     /// Records that the first remaining block could not be written. If the disk is full, notifies
     /// `watchers::full_disk`.
     fn record_write_error(&self, error: &FileError) {
-        let os_error = match error {
-            FileError::Write { source, .. } | FileError::Io { source, .. } => source.raw_os_error(),
-            _ => None,
-        };
-        let errno = os_error.map_or(Errno::EIO, Errno::from_raw);
-
+        let errno = write_errno(error);
         self.shared.write_error.get_or_init(|| errno);
         // The block's written bytes no longer count as progress.
         self.shared.arrived.with(|blocks| blocks.remove(&(self.file.id(), self.block())));
@@ -859,7 +921,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Records that a request failed and is retried.
-    pub(super) fn on_retryable_failure(&mut self, error: &RequestError) {
+    pub(super) fn mark_failing(&mut self, error: &RequestError) {
         self.shared.record_failure(error);
         self.set_failing(true);
     }

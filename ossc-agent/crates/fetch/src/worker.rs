@@ -46,7 +46,6 @@ use super::parts::Part;
 use super::peer_source::{PeerFetch, fetch_from_peers};
 use super::queue::Work;
 use super::request_size::RequestSizer;
-use super::retry::Retry;
 use super::terms::{self, Choice};
 use super::transfer::Transfer;
 use super::watchers;
@@ -479,7 +478,6 @@ impl<C: Connection + 'static> Worker<C> {
     /// support ranges.
     async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
         let shared = transfer.shared;
-        let mut retry = Retry::new(shared.retry_policy);
         let mut nic_changes = 0;
         let mut has_ignored_range = false;
 
@@ -489,12 +487,15 @@ impl<C: Connection + 'static> Worker<C> {
                 return;
             }
 
-            let blocks_before = transfer.remaining.blocks.len();
             let Err(error) = self.request(transfer, priority, tries, is_stream.get()).await else { return };
             match error {
                 // The request was ended on purpose, and its remaining bytes are back in the queue.
                 RequestError::Preempted => return self.connect(self.nic),
-                RequestError::Write(_) => return transfer.fail(error),
+                // The fault is on this machine, so the connection and the controller are left alone.
+                RequestError::Write(_) => {
+                    transfer.on_failure(error);
+                    return;
+                }
                 RequestError::Moved { nic } => {
                     nic_changes += 1;
                     self.move_request(transfer, nic);
@@ -516,9 +517,6 @@ impl<C: Connection + 'static> Worker<C> {
                     if matches!(error, RequestError::Origin(OriginError::NoRanges { .. })) {
                         has_ignored_range = true;
                     }
-                    if transfer.remaining.blocks.len() < blocks_before {
-                        retry.progressed();
-                    }
 
                     match error.action() {
                         // The request has failed before, and has now failed on a new connection too. The store may be
@@ -536,7 +534,7 @@ impl<C: Connection + 'static> Worker<C> {
                         RetryAction::TryAgain | RetryAction::GiveUp => {}
                     }
 
-                    if !self.prepare_retry(transfer, &mut retry, error).await {
+                    if !self.prepare_retry(transfer, error).await {
                         return;
                     }
                 }
@@ -609,8 +607,8 @@ impl<C: Connection + 'static> Worker<C> {
             // The NIC still receives for other requests, so it has not failed.
             _ => None,
         };
-        self.reconnect(failure, error);
-        transfer.on_retryable_failure(error);
+        self.reconnect(failure, &error_chain(error));
+        transfer.mark_failing(error);
         let is_throttled = false;
         self.shared.queue.count_retry(is_throttled);
     }
@@ -636,34 +634,24 @@ impl<C: Connection + 'static> Worker<C> {
 
     /// Waits before the next try of a failed request. Returns false if there is no next try, because the blocks have
     /// failed or are back in the queue, or because the load is shutting down.
-    async fn prepare_retry(
-        &mut self,
-        transfer: &mut Transfer<'_>,
-        retry: &mut Retry,
-        error: RequestError,
-    ) -> bool {
+    async fn prepare_retry(&mut self, transfer: &mut Transfer<'_>, error: RequestError) -> bool {
         let shared = transfer.shared;
         let action = error.action();
-        if action != RetryAction::GiveUp {
-            transfer.on_retryable_failure(&error);
-        }
+        let cause = error_chain(&error);
 
-        let Some(wait) = retry.after(action, fastrand::f64()) else {
-            give_up(transfer, error);
-            return false;
-        };
+        let Some(wait) = transfer.on_failure(error) else { return false };
         tracing::debug!(
             event = "request_failed",
             object = transfer.file.object().key,
             range = %transfer.failed_range(),
             ?wait,
-            cause = error_chain(&error),
+            cause,
             "request failed; retrying after this wait"
         );
 
         let is_broken = action == RetryAction::TryAgain;
         if is_broken {
-            self.reconnect(Some(NicFailure::Broken), &error);
+            self.reconnect(Some(NicFailure::Broken), &cause);
         }
 
         let wait = if is_broken && transfer.is_awaited() { wait.min(MAX_READER_BACKOFF) } else { wait };
@@ -679,13 +667,14 @@ impl<C: Connection + 'static> Worker<C> {
         // its blocks to the active connections, because the store might not accept an additional connection.
         let is_surplus = shared.is_surplus(self.number);
         if is_surplus {
+            shared.tries.reset_count(transfer.step());
             transfer.give_back();
         }
         !is_surplus
     }
 
     /// Replaces a connection that failed or stalled. The new connection uses another NIC if there is one.
-    fn reconnect(&mut self, failure: Option<NicFailure>, error: &RequestError) {
+    fn reconnect(&mut self, failure: Option<NicFailure>, cause: &str) {
         let nics = &self.shared.nics;
         let has_nic_gone_down = match failure {
             Some(failure) => nics.on_failure(self.nic, failure, Instant::now()),
@@ -696,7 +685,7 @@ impl<C: Connection + 'static> Worker<C> {
                 event = "nic_failed",
                 nic = self.nic,
                 source = self.shared.sources.get(self.nic).map(tracing::field::display),
-                cause = error_chain(error),
+                cause,
                 "NIC fails or is far slower than the others; its connections use the others until it recovers"
             );
         }
@@ -712,32 +701,5 @@ impl<C: Connection + 'static> Worker<C> {
         self.source = (self.connector)(nic);
         self.nic = nic;
         self.is_new_connection = true;
-    }
-}
-
-/// Ends a transfer after its last try. If readers keep waiting, the transfer's blocks go back to the queue. Otherwise
-/// the first block fails, unless it has already arrived in another way.
-fn give_up(transfer: &Transfer<'_>, error: RequestError) {
-    if !transfer.is_in_flight() {
-        return transfer.give_back();
-    }
-
-    let shared = transfer.shared;
-    let is_refused = error.action() == RetryAction::GiveUp;
-    let readers_wait = if shared.retry_policy.reader_timeout.is_none() {
-        // Without a reader timeout, readers wait only until the last try has failed.
-        false
-    } else if is_refused {
-        // `add` records the refusal, and decides whether readers keep waiting.
-        shared.refusals.with(|refusals| refusals.add(Instant::now()))
-    } else {
-        true
-    };
-
-    shared.report_last_try(transfer.file.id(), &error);
-    if readers_wait {
-        shared.queue.back_off(&transfer.remaining, shared.retry_policy.retry_pause);
-    } else {
-        transfer.fail(error);
     }
 }

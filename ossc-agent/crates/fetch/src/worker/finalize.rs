@@ -20,12 +20,9 @@ use crate::connection::Connection;
 use crate::context::{FetchContext, ShutdownPhase};
 use crate::error::{Cause, RetryAction};
 use crate::nic_balancer::NicFailure;
-use crate::retry::Retry;
+use crate::retry::{Step, Verdict};
 use ossc_base::{FileId, error_chain};
 use ossc_modeldir::File;
-
-/// How long to wait before the origin is asked again for a checksum that it did not return.
-const DIGEST_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 impl<C: Connection + 'static> Worker<C> {
     /// Asks the origin for the checksum of the whole object, if no response has contained it so far.
@@ -35,7 +32,7 @@ impl<C: Connection + 'static> Worker<C> {
     ///
     /// Returns whether the file can be finalized now. Otherwise the file has failed, or will be finalized later.
     async fn fetch_digest(&mut self, file: &File) -> bool {
-        let mut retry = Retry::new(self.shared.retry_policy);
+        let step = Step::Digest(file.id());
         while !self.shared.checksums.is_answered(file) && file.size() > 0 {
             let checksums = &self.shared.checksums;
             let object = file.object();
@@ -63,26 +60,30 @@ impl<C: Connection + 'static> Worker<C> {
                 return true;
             }
 
-            let jitter = fastrand::f64();
-            let Some(wait) = retry.after(action, jitter) else {
-                let cause = error_chain(&error);
-                tracing::warn!(
-                    event = "checksum_unavailable",
-                    object = file.object().key,
-                    cause,
-                    "cannot get the checksum of the file from the source; the file stays incomplete, retrying later"
-                );
-                self.shared.report_last_try(file.id(), &error);
-                tokio::task::spawn_local(finalize_later(Arc::clone(&self.shared), file.id()));
-                return false;
+            let cause = error_chain(&error);
+            let wait = match self.shared.tries.on_failure(step, error.failure(), file.size()) {
+                Verdict::Retry(wait) => wait,
+                Verdict::Stop(stop) => {
+                    tracing::warn!(
+                        event = "checksum_unavailable",
+                        object = file.object().key,
+                        cause,
+                        "cannot get the checksum of the file from the source; the file stays incomplete, retrying later"
+                    );
+                    self.shared.report_last_try(file.id(), stop, &error);
+                    tokio::task::spawn_local(finalize_later(Arc::clone(&self.shared), file.id(), stop.pause));
+                    return false;
+                }
             };
 
-            self.reconnect(Some(NicFailure::Broken), &error);
+            self.reconnect(Some(NicFailure::Broken), &cause);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 () = self.shared.reached(ShutdownPhase::Draining) => return false,
             }
         }
+
+        self.shared.tries.on_success(step);
         true
     }
 
@@ -118,9 +119,9 @@ impl<C: Connection + 'static> Worker<C> {
     }
 }
 
-/// Queues a file for finalization again, after `DIGEST_RETRY_INTERVAL`.
-async fn finalize_later(shared: Arc<FetchContext>, id: FileId) {
-    tokio::time::sleep(DIGEST_RETRY_INTERVAL).await;
+/// Queues a file for finalization again, after a pause.
+async fn finalize_later(shared: Arc<FetchContext>, id: FileId, pause: Duration) {
+    tokio::time::sleep(pause).await;
     shared.queue.retry_finalize(id);
 }
 

@@ -53,20 +53,16 @@ pub(super) async fn finalize(shared: Arc<FetchContext>, file: Arc<File>, archive
         }
     });
 
-    // If the digest is wrong, any member could be the cause. All members are fetched again after the first mismatch,
-    // and all fail after the second.
-    let is_first_mismatch =
-        !waiting_members.iter().any(|member| shared.checksums.has_mismatched(member.id()));
-
     for member in &waiting_members {
         match &hashed {
             Ok(found) if *found == archive.digest => {
                 member.set_verified();
                 try_finalize(&shared, member).await;
             }
+            // Any member could be the cause, so all are fetched again, or all fail.
             Ok(found) => {
                 shared.checksums.record_mismatch(member.id(), found);
-                refetch_or_fail(&shared, member, archive.digest.clone(), found.clone(), is_first_mismatch);
+                refetch_or_fail(&shared, member, archive.digest.clone(), found.clone());
             }
             Err(error) => fail_to_finalize(&shared, member, ossc_base::error_chain(error).into()),
         }

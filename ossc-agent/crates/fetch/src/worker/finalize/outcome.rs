@@ -15,6 +15,7 @@ use super::md5_etags::{self, Verdict};
 use crate::context::FetchContext;
 use crate::error::{BoxError, Cause, FetchError};
 use crate::progress::Event;
+use crate::retry::{self, Failure, Step};
 use ossc_base::{Algorithm, Certainty, Digest};
 use ossc_modeldir::{File, FinalizeOutcome};
 
@@ -35,6 +36,7 @@ pub(super) async fn try_finalize(shared: &Arc<FetchContext>, file: &Arc<File>) -
                 verified = outcome == FinalizeOutcome::Verified,
                 "all blocks of the file are ready, and its checksum matches if the source has one"
             );
+            shared.tries.on_success(Step::Verification(id));
             shared.send_event(Event::Complete(id));
             shared.notify_completion(id);
             // A virus scanner may delay the write of the ready file. A separate task therefore writes the ready file,
@@ -101,7 +103,7 @@ async fn on_mismatch(shared: &Arc<FetchContext>, file: &Arc<File>, expected: Dig
         return;
     }
 
-    refetch_or_fail(shared, file, expected, found, is_first_mismatch);
+    refetch_or_fail(shared, file, expected, found);
 }
 
 /// Handles a file whose MD5 differs from its `ETag`.
@@ -123,7 +125,7 @@ async fn on_etag_mismatch(
     };
 
     match verdict {
-        Verdict::Wrong => refetch_or_fail(&shared, &file, expected, found, is_first),
+        Verdict::Wrong => refetch_or_fail(&shared, &file, expected, found),
         // The store's ETags are not MD5s, so finalize the file again without comparing them.
         Verdict::NoMd5 => shared.queue.retry_finalize(file.id()),
         Verdict::Probe => {
@@ -137,6 +139,8 @@ async fn on_etag_mismatch(
 
 /// Fetches a file again after a mismatch that does not prove the file wrong.
 fn refetch_in_doubt(shared: &FetchContext, file: &File, expected: &Digest, found: &Digest) {
+    // This is the file's first mismatch, so it is never the last try.
+    count_mismatch(shared, file);
     file.invalidate();
     refetch(shared, file);
 
@@ -149,21 +153,20 @@ fn refetch_in_doubt(shared: &FetchContext, file: &File, expected: &Digest, found
     );
 }
 
-/// Fetches a file again after its first mismatch, and fails the file after its second mismatch.
-pub(super) fn refetch_or_fail(
-    shared: &FetchContext,
-    file: &File,
-    expected: Digest,
-    found: Digest,
-    is_first: bool,
-) {
+fn count_mismatch(shared: &FetchContext, file: &File) -> retry::Verdict {
+    shared.tries.on_failure(Step::Verification(file.id()), Failure::WrongChecksum, file.size())
+}
+
+/// Fetches a wrong file again, or fails it if that was its last try.
+pub(super) fn refetch_or_fail(shared: &FetchContext, file: &File, expected: Digest, found: Digest) {
     let id = file.id();
     let key = file.object().key.clone();
     let failure = FetchError::new(Cause::Checksum { key, expected: expected.clone(), found: found.clone() });
 
-    // After the second mismatch, mark the file as failed. The wrong bytes are discarded after either mismatch.
+    // The wrong bytes are discarded in either case.
     // `refetch` is harmless for a failed file, because the queue hands out no blocks of such a file.
-    let has_failed = !is_first && shared.queue.fail_file(id, &failure, FetchContext::log_failed_file);
+    let is_last_try = matches!(count_mismatch(shared, file), retry::Verdict::Stop(_));
+    let has_failed = is_last_try && shared.queue.fail_file(id, &failure, FetchContext::log_failed_file);
     file.invalidate();
     refetch(shared, file);
 
