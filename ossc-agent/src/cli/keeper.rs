@@ -60,7 +60,7 @@ impl Keeper {
 
         // With one of these hidden flags, this process is the keeper of one agent. Otherwise it is the service.
         let result = if self.accepted || self.model_dir.is_some() {
-            ossc_keeper::run(&ossc_keeper::Config {
+            ossc_keeper::run(&ossc_keeper::ServerOptions {
                 model_dir: self.model_dir,
                 awaits_service: self.await_service,
                 clean_up,
@@ -78,7 +78,7 @@ impl Keeper {
     }
 }
 
-/// See [`ossc_keeper::Config::clean_up`].
+/// See [`ossc_keeper::ServerOptions::clean_up`].
 fn clean_up(path: &Path, model_dir: &Path) {
     boot_rule::remove_abandoned(path, model_dir);
     ossc_load::release_abandoned(path, model_dir);

@@ -54,11 +54,19 @@ impl Default for Buffers {
     }
 }
 
+/// How fast the bytes of a body arrive, which decides the size of its chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Speed {
+    Slow,
+    Fast,
+}
+
 impl Buffers {
     /// Returns the largest chunk size for which a buffer is free, with the permit for that buffer. Never waits.
     ///
     /// A slow connection never gets a large buffer, because it would hold the buffer for a long time.
-    pub(super) fn acquire(&self, is_fast: bool) -> Chunks<'_> {
+    pub(super) fn acquire(&self, speed: Speed) -> Chunks<'_> {
+        let is_fast = speed == Speed::Fast;
         if is_fast && let Ok(permit) = self.large.try_acquire() {
             return Chunks { size: MAX_CHUNK_SIZE, permit: Some(permit) };
         }

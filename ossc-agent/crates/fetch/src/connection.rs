@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::error::RequestError;
 use ossc_base::{ByteRange, Digest, Object, Priority, TcpSample};
-use ossc_origin::{Archive, DialStats, Sink, Xet};
+use ossc_origin::{Archive, DialStats, OtherDials, Sink, Xet};
 
 /// One connection, owned by one task.
 pub(super) trait Connection {
@@ -44,9 +44,8 @@ pub(super) trait Connection {
 
     /// Gives the idle socket to other requests if new connections are hard to open. Returns whether it did so.
     ///
-    /// `is_sharing` means that requests of another client use the same network path. See
-    /// [`ossc_origin::Connection::release_if_scarce`].
-    fn release_if_scarce(&mut self, _is_sharing: bool) -> bool {
+    /// See [`ossc_origin::Connection::release_if_scarce`].
+    fn release_if_scarce(&mut self, _others: OtherDials) -> bool {
         false
     }
 
@@ -165,8 +164,8 @@ impl Connection for ossc_origin::Connection {
         Self::open(self, object).await
     }
 
-    fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
-        Self::release_if_scarce(self, is_sharing)
+    fn release_if_scarce(&mut self, others: OtherDials) -> bool {
+        Self::release_if_scarce(self, others)
     }
 
     fn dial_stats(&self, object: &Object) -> Option<DialStats> {

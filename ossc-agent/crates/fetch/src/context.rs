@@ -38,6 +38,7 @@ use super::waiters::FetchCallback;
 use super::write_slots::WriteSlots;
 use ossc_base::{BlockIndex, FileId, Nic, error_chain};
 use ossc_modeldir::{File, ModelFiles};
+use ossc_origin::OtherDials;
 use ossc_peer::Peers;
 use ossc_sys::process;
 
@@ -233,6 +234,11 @@ impl FetchContext {
     /// Whether a block may be fetched in parts at the end of the load, or after its request was aborted (preempted).
     pub(super) fn may_split(&self) -> bool {
         !self.has_whole_blocks && self.has_one_path()
+    }
+
+    /// Whether other nodes may wait for a connection on this node's network path.
+    pub(super) fn other_dials(&self) -> OtherDials {
+        if self.peers.is_some() { OtherDials::Unseen } else { OtherDials::Seen }
     }
 
     /// Whether all requests go to the object store, and through the same NIC.

@@ -23,7 +23,7 @@ const MAX_GAP_SECONDS: f64 = 0.25;
 
 /// How the bytes of a file are requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum FetchWay {
     Plain,
     Xet,
 }
@@ -47,7 +47,7 @@ pub(super) struct Change {
 /// The comparison for one load, from its first term on.
 #[derive(Debug)]
 pub(super) struct FasterWay {
-    way: Way,
+    way: FetchWay,
     /// Bytes per second of the other way, in its last turn.
     other_rate: f64,
     /// The allowance: the loss at which a turn ends.
@@ -65,7 +65,7 @@ impl FasterWay {
     pub(super) fn new(plain_rate: f64, size: u64, now: Progress) -> Self {
         let allowed_seconds = ALLOWED_SHARE * size as f64 / plain_rate;
         Self {
-            way: Way::Xet,
+            way: FetchWay::Xet,
             other_rate: plain_rate,
             allowed_seconds: allowed_seconds.clamp(MIN_ALLOWED_SECONDS, MAX_ALLOWED_SECONDS),
             lost_seconds: 0.0,
@@ -74,7 +74,7 @@ impl FasterWay {
         }
     }
 
-    pub(super) fn way(&self) -> Way {
+    pub(super) fn way(&self) -> FetchWay {
         self.way
     }
 
@@ -82,7 +82,7 @@ impl FasterWay {
     ///
     /// `observed` is the way of the request that reports the progress. The report is ignored unless it is that way's
     /// turn.
-    pub(super) fn observe(&mut self, observed: Way, now: Progress) -> Option<Change> {
+    pub(super) fn observe(&mut self, observed: FetchWay, now: Progress) -> Option<Change> {
         if observed != self.way {
             return None;
         }
@@ -90,7 +90,7 @@ impl FasterWay {
         let seconds = now.seconds - self.last.seconds;
         let bytes = now.bytes.saturating_sub(self.last.bytes);
         self.last = now;
-        if self.way == Way::Xet && seconds > MAX_GAP_SECONDS {
+        if self.way == FetchWay::Xet && seconds > MAX_GAP_SECONDS {
             return None;
         }
 
@@ -105,7 +105,7 @@ impl FasterWay {
 
         let change =
             Change { rate: self.turn.bytes as f64 / self.turn.seconds, expected_rate: self.other_rate };
-        self.way = if self.way == Way::Xet { Way::Plain } else { Way::Xet };
+        self.way = if self.way == FetchWay::Xet { FetchWay::Plain } else { FetchWay::Xet };
         self.other_rate = change.rate;
         self.lost_seconds = 0.0;
         self.turn = Progress::default();
@@ -124,7 +124,7 @@ mod tests {
     /// Simulates a load that takes `plain_seconds` at `PLAIN_RATE`. `speed` gives a way's share of that rate at each
     /// time. Returns the duration relative to `plain_seconds`, and the number of changes.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversions saturate")]
-    fn simulate(plain_seconds: f64, speed: impl Fn(Way, f64) -> f64) -> (f64, u32) {
+    fn simulate(plain_seconds: f64, speed: impl Fn(FetchWay, f64) -> f64) -> (f64, u32) {
         let size = (plain_seconds * PLAIN_RATE) as u64;
         let mut now = Progress::default();
         let mut choice = FasterWay::new(PLAIN_RATE, size, now);
@@ -137,8 +137,8 @@ mod tests {
         (now.seconds / plain_seconds, changes)
     }
 
-    fn speed_of(way: Way, xet: f64) -> f64 {
-        if way == Way::Xet { xet } else { 1.0 }
+    fn speed_of(way: FetchWay, xet: f64) -> f64 {
+        if way == FetchWay::Xet { xet } else { 1.0 }
     }
 
     #[test]
@@ -179,9 +179,9 @@ mod tests {
     fn time_without_terms_does_not_count_against_xet() {
         let mut choice = FasterWay::new(PLAIN_RATE, 0, Progress::default());
         for tenths in 1..100 {
-            choice.observe(Way::Plain, Progress { seconds: f64::from(tenths) / 10.0, bytes: 0 });
+            choice.observe(FetchWay::Plain, Progress { seconds: f64::from(tenths) / 10.0, bytes: 0 });
         }
-        choice.observe(Way::Xet, Progress { seconds: 10.0, bytes: 0 });
-        assert_eq!(choice.way(), Way::Xet);
+        choice.observe(FetchWay::Xet, Progress { seconds: 10.0, bytes: 0 });
+        assert_eq!(choice.way(), FetchWay::Xet);
     }
 }

@@ -65,7 +65,7 @@ pub use progress::{
 pub use waiters::FetchCallback;
 
 use self::connection::Connection;
-use self::context::FetchContext;
+use self::context::{FetchContext, ShutdownPhase};
 use self::error::Cause;
 use self::retry::RetryPolicy;
 use self::worker::Connector;
@@ -312,15 +312,15 @@ impl Fetcher {
     /// threads, and fails all remaining requests of readers. Later demands fail at once.
     pub fn drain(&self, timeout: Duration) {
         // If the load is complete, no block in flight is needed, so the remaining requests are aborted at once.
-        let abort_at_once = self.file_counts().is_load_complete();
-        self.threads.drain(abort_at_once, timeout);
+        let is_complete = self.file_counts().is_load_complete();
+        self.threads
+            .drain(if is_complete { ShutdownPhase::Halted } else { ShutdownPhase::Draining }, timeout);
         self.shared.hashers.stop();
     }
 
     /// Like [`Self::drain`], but does not wait for the blocks in flight.
     pub fn abort(&self) {
-        let abort_at_once = true;
-        self.threads.drain(abort_at_once, Duration::MAX);
+        self.threads.drain(ShutdownPhase::Halted, Duration::MAX);
         self.shared.hashers.stop();
     }
 }

@@ -40,6 +40,24 @@ const MAX_RETRIES: u32 = 4;
 /// Number of blocks that may fail in parts before preemption stops. The rest of a preempted block needs parts.
 const MAX_FAILURES: u32 = 8;
 
+/// How the request for a part has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PartEnd {
+    Arrived,
+    /// The request has failed, and its slices are queued again.
+    Retried,
+    /// The request has failed, which cancels the other parts of its block.
+    Failed,
+}
+
+/// The two sets of a split block's slices that have yet to be handed out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Slices {
+    /// The slices that readers wait for.
+    Awaited,
+    Rest,
+}
+
 /// Adjacent slices of a block, fetched with one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Part {
@@ -232,8 +250,7 @@ impl Parts {
         split.purpose = purpose;
         split.claim();
 
-        let is_awaited = false;
-        let part = split.take(is_awaited, part_bytes);
+        let part = split.take(Slices::Rest, part_bytes);
         self.blocks.push(split);
         Some(part)
     }
@@ -292,8 +309,7 @@ impl Parts {
     /// Hands out the next part that a reader waits for.
     pub(super) fn next_awaited(&mut self) -> Option<Part> {
         let split = self.blocks.iter_mut().find(|split| split.awaited != 0)?;
-        let is_awaited = true;
-        Some(split.take(is_awaited, split.part_bytes))
+        Some(split.take(Slices::Awaited, split.part_bytes))
     }
 
     /// Hands out the next part of any kind. A part that no reader waits for has about `request_bytes` bytes.
@@ -309,8 +325,7 @@ impl Parts {
             Purpose::Spread => split.part_bytes,
             Purpose::Resume => request_bytes,
         };
-        let is_awaited = false;
-        Some(split.take(is_awaited, bytes))
+        Some(split.take(Slices::Rest, bytes))
     }
 
     /// Hands out the next part of a block that [`Self::split_resumed`] has split. Within a block, the slices that
@@ -318,8 +333,8 @@ impl Parts {
     pub(super) fn next_resumed(&mut self, request_bytes: u64) -> Option<Part> {
         let mut resumed = self.blocks.iter_mut().filter(|split| split.purpose == Purpose::Resume);
         let split = resumed.find(|split| split.awaited != 0 || split.rest != 0)?;
-        let is_awaited = split.awaited != 0;
-        Some(split.take(is_awaited, request_bytes))
+        let slices = if split.awaited == 0 { Slices::Rest } else { Slices::Awaited };
+        Some(split.take(slices, request_bytes))
     }
 
     /// Queues a failed part again. Must be called before [`Self::end`] for that part. Returns false if the part may
@@ -349,12 +364,12 @@ impl Parts {
     ///
     /// Returns true if the caller must queue the block again. That is the case if only parts were fetching the block,
     /// and its last part has ended without completing it.
-    pub(super) fn end(&mut self, part: &Part, is_complete: bool) -> bool {
+    pub(super) fn end(&mut self, part: &Part, end: PartEnd) -> bool {
         let Some(at) = self.position(part.file, part.block) else { return false };
         let Some(split) = self.blocks.get_mut(at) else { return false };
 
         split.running = split.running.saturating_sub(1);
-        if !is_complete {
+        if end == PartEnd::Failed {
             split.awaited = 0;
             split.rest = 0;
         }
@@ -416,9 +431,9 @@ impl SplitBlock {
         self.running == 0 && self.awaited == 0 && self.rest == 0
     }
 
-    /// Hands out the first run of slices in `awaited` if `is_awaited`, and otherwise in `rest`. The chosen set must
-    /// not be empty.
-    fn take(&mut self, is_awaited: bool, max_bytes: u64) -> Part {
+    /// Hands out the first run of slices of a set, which must not be empty.
+    fn take(&mut self, set: Slices, max_bytes: u64) -> Part {
+        let is_awaited = set == Slices::Awaited;
         let slices = if is_awaited { &mut self.awaited } else { &mut self.rest };
         // Bit n stands for slice n, so the lowest set bit is the first slice of the set.
         let first = slices.trailing_zeros();
@@ -463,7 +478,7 @@ mod tests {
             );
             while let Some(part) = parts.next_awaited() {
                 let is_retried = parts.retry(&part);
-                parts.end(&part, is_retried);
+                parts.end(&part, if is_retried { PartEnd::Retried } else { PartEnd::Failed });
                 tries += 1;
             }
             assert_eq!(tries, expected);

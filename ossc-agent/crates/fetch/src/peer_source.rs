@@ -6,6 +6,7 @@
 //! The module `worker` downloads *extents*, which are runs of adjacent blocks. It offers each extent to this module
 //! before it reads the origin. Without peers, every extent comes from the origin.
 
+use super::buffers::Speed;
 use super::context::ShutdownPhase;
 use super::error::RequestError;
 use super::transfer::{PeerBlock, Sender, Transfer};
@@ -48,8 +49,7 @@ pub(super) async fn fetch_from_peers(transfer: &mut Transfer<'_>, priority: Prio
 
         // Use large chunks. Small chunks only serve to show the progress of a slow sender, and a slow peer is
         // abandoned anyway.
-        let is_fast = true;
-        transfer.choose_chunk_size(is_fast);
+        transfer.choose_chunk_size(Speed::Fast);
 
         // Small ranges of this block, called *parts*, may have been fetched separately. Programs may already be reading
         // them. A peer's unverified bytes must not overwrite a part, so such a block is buffered until it is verified.

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::error::{Cause, FetchError};
+use super::error::{Cause, FetchError, RetryAction};
 use super::progress::{BlockState, FetchStats, FileState, PriorityStats};
 use super::scheduler::{BlockPicker, BlockScheduler, SINGLE_RANGE};
 use super::sync::{Lock, Signal};
@@ -458,12 +458,12 @@ impl Queue {
         after_block
     }
 
-    /// Counts a retry. `is_throttled` means that the object store asked for fewer requests.
-    pub(super) fn count_retry(&self, is_throttled: bool) {
+    /// Counts a retry, which was the reaction to a failure.
+    pub(super) fn count_retry(&self, action: RetryAction) {
         self.state.with(|state| {
             state.counts.requests += 1;
             state.counts.retries += 1;
-            state.counts.throttled += u64::from(is_throttled);
+            state.counts.throttled += u64::from(action == RetryAction::SlowDown);
         });
     }
 

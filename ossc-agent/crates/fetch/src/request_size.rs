@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use super::buffers::Speed;
 use ossc_base::{BlockSize, Layout};
 use ossc_flow::ConnectionController;
 
@@ -107,8 +108,8 @@ impl RequestSizer {
     }
 
     /// Whether the connection is fast enough to deserve a large buffer (see `FAST_SPEED`).
-    pub(super) fn is_fast(&self) -> bool {
-        self.speed().is_some_and(|speed| speed >= FAST_SPEED)
+    pub(super) fn chunk_speed(&self) -> Speed {
+        if self.speed().is_some_and(|speed| speed >= FAST_SPEED) { Speed::Fast } else { Speed::Slow }
     }
 
     /// The average speed in bytes per second. `None` before the first body.

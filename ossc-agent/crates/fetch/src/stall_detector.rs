@@ -75,6 +75,13 @@ pub(super) enum WaitKind {
     Chunk,
 }
 
+/// What a request has received during a timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Received {
+    Nothing,
+    Bytes,
+}
+
 /// Waits of one kind, of all connections.
 #[derive(Debug, Default)]
 struct WaitStats {
@@ -114,17 +121,22 @@ impl StallDetector {
         Self { stall_timeout, ..Self::default() }
     }
 
-    /// Returns the timeout for the next wait of a request that has stalled `consecutive_stalls` times.
-    ///
-    /// The first wait on a new connection includes the time to connect, so it never gets the speculative timeout.
-    pub(super) fn timeout(&self, consecutive_stalls: u32, is_new_connection: bool) -> Timeout {
+    /// Returns the stall timeout for the next wait of a request that has stalled `consecutive_stalls` times.
+    pub(super) fn stall_timeout(&self, consecutive_stalls: u32) -> Timeout {
         // On a slow path, even healthy waits are long. `ewma` is their moving average.
         let slow_path_timeout =
             self.responses.ewma().saturating_mul(STALL_TIMEOUT_LATENCY_FACTOR).max(self.chunks.ewma());
         // The timeout doubles with each stall.
         let backoff_factor = 1_u32.checked_shl(consecutive_stalls).unwrap_or(u32::MAX);
-        let stall_timeout = self.stall_timeout.max(slow_path_timeout).saturating_mul(backoff_factor);
+        let duration = self.stall_timeout.max(slow_path_timeout).saturating_mul(backoff_factor);
+        Timeout { duration, speculative: false }
+    }
 
+    /// Returns the timeout for a response, which is the speculative timeout if that is allowed and shorter.
+    ///
+    /// The first wait on a new connection includes the time to connect, so it never gets the speculative timeout.
+    pub(super) fn timeout(&self, consecutive_stalls: u32, is_new_connection: bool) -> Timeout {
+        let stall_timeout = self.stall_timeout(consecutive_stalls);
         let speculative_timeout = self.state.with(|state| {
             let is_allowed = consecutive_stalls == 0
                 && !is_new_connection
@@ -134,8 +146,8 @@ impl StallDetector {
         });
 
         match speculative_timeout {
-            Some(duration) if duration < stall_timeout => Timeout { duration, speculative: true },
-            _ => Timeout { duration: stall_timeout, speculative: false },
+            Some(duration) if duration < stall_timeout.duration => Timeout { duration, speculative: true },
+            _ => stall_timeout,
         }
     }
 
@@ -225,9 +237,9 @@ pub(super) struct PendingWait<'a> {
 impl PendingWait<'_> {
     /// Called after each timeout. Returns whether the request is stalled and should be retried.
     ///
-    /// `has_progress` means that the request received bytes during the timeout. `is_silent` means that the request's
-    /// NIC received nothing, while another NIC did.
-    pub(super) fn is_stalled(&mut self, has_progress: bool, is_silent: bool) -> bool {
+    /// `is_silent` means that the request's NIC received nothing, while another NIC did.
+    pub(super) fn is_stalled(&mut self, received: Received, is_silent: bool) -> bool {
+        let has_progress = received == Received::Bytes;
         let total_progress = self.detector.total_progress();
         let others_progress = total_progress != self.total_progress_before;
         self.total_progress_before = total_progress;
@@ -304,6 +316,7 @@ impl Drop for PendingWait<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::Received::{Bytes, Nothing};
     use super::*;
 
     /// A wait for a response that arrives at once.
@@ -346,7 +359,7 @@ mod tests {
         while let timeout @ Timeout { speculative: true, .. } = detector.timeout(0, false) {
             let mut wait = detector.track(WaitKind::Response, timeout);
             complete_another_wait(&detector);
-            assert!(wait.is_stalled(false, false));
+            assert!(wait.is_stalled(Nothing, false));
             tries += 1;
         }
         assert_eq!(tries, 4);
@@ -382,16 +395,16 @@ mod tests {
         for (others, timeouts) in [(0, 2), (1, 3), (2, 4), (90, 4)] {
             let _others: Vec<_> = (0..others).map(|_| track()).collect();
             let mut wait = track();
-            let stalled = (1..).find(|_| wait.is_stalled(false, false));
+            let stalled = (1..).find(|_| wait.is_stalled(Nothing, false));
             assert_eq!(stalled, Some(timeouts), "no request makes progress, with {others} others in flight");
         }
         let mut progressing = track();
-        let stalled = [true, true, true, true, true, false].map(|has_progress| {
+        let stalled = [Bytes, Bytes, Bytes, Bytes, Bytes, Nothing].map(|received| {
             complete_another_wait(&detector);
-            progressing.is_stalled(has_progress, false)
+            progressing.is_stalled(received, false)
         });
         assert_eq!(stalled, [false, false, false, false, false, true], "others overtake it");
-        assert!(track().is_stalled(false, true), "its NIC receives nothing");
+        assert!(track().is_stalled(Nothing, true), "its NIC receives nothing");
     }
 
     #[test]
@@ -401,8 +414,8 @@ mod tests {
         let others: Vec<_> = (0..3).map(|_| track()).collect();
         let mut last = track();
         others.into_iter().for_each(PendingWait::complete);
-        assert!(!last.is_stalled(false, false), "the server may have just turned to it");
-        assert!(last.is_stalled(false, false));
+        assert!(!last.is_stalled(Nothing, false), "the server may have just turned to it");
+        assert!(last.is_stalled(Nothing, false));
     }
 
     #[test]
@@ -411,10 +424,10 @@ mod tests {
         let track = |kind| detector.track(kind, detector.timeout(0, true));
         let (mut slow, mut waiting) = (track(WaitKind::Chunk), track(WaitKind::Response));
         for _ in 0..3 * MAX_GLOBAL_STALLS {
-            assert!(!slow.is_stalled(true, false));
-            assert!(!waiting.is_stalled(false, false), "bytes still arrive");
+            assert!(!slow.is_stalled(Bytes, false));
+            assert!(!waiting.is_stalled(Nothing, false), "bytes still arrive");
         }
-        let stalled = [false; 3].map(|has_progress| waiting.is_stalled(has_progress, false));
+        let stalled = [Nothing; 3].map(|received| waiting.is_stalled(received, false));
         assert_eq!(stalled, [false, false, true], "no bytes arrive any more");
     }
 
@@ -430,13 +443,13 @@ mod tests {
             track(WaitKind::Chunk).complete();
             queue.push_back(track(WaitKind::Response));
             for (position, waiting) in queue.iter_mut().enumerate() {
-                assert!(!waiting.is_stalled(false, false), "round {round}, position {position}");
+                assert!(!waiting.is_stalled(Nothing, false), "round {round}, position {position}");
             }
         }
         // The first request is no longer served.
         let mut skipped = queue.pop_front().unwrap();
         let mut timeouts = 0;
-        while !skipped.is_stalled(false, false) {
+        while !skipped.is_stalled(Nothing, false) {
             queue.pop_front().unwrap().complete();
             queue.push_back(track(WaitKind::Response));
             timeouts += 1;
@@ -456,7 +469,7 @@ mod tests {
             timeouts += 1;
             // Their timeouts end at different times, and each replacement is served at once.
             dead.retain_mut(|wait| {
-                let is_stalled = wait.is_stalled(false, false);
+                let is_stalled = wait.is_stalled(Nothing, false);
                 if is_stalled {
                     track().complete();
                 }

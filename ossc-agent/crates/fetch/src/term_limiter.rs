@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::connections::Connections;
-use super::faster_way::{Change, FasterWay, Progress, Way};
+use super::faster_way::{Change, FasterWay, FetchWay, Progress};
 use super::queue::Queue;
 use super::sync::Lock;
 use ossc_base::FileId;
@@ -187,14 +187,14 @@ impl TermLimiter {
     }
 
     /// Reports that a request of the way `observed` is running, and returns the way that the load should use.
-    pub(super) fn faster_way(&self, observed: Way) -> Way {
+    pub(super) fn faster_way(&self, observed: FetchWay) -> FetchWay {
         let (way, change) = self.faster_way.with(|choice| match choice {
             Some(choice) => {
                 let change = choice.observe(observed, self.progress());
                 (choice.way(), change)
             }
             // No term has run yet, so there is nothing to compare. Give Xet a try.
-            None => (Way::Xet, None),
+            None => (FetchWay::Xet, None),
         });
 
         if let Some(change) = change {
@@ -234,17 +234,17 @@ impl TermLimiter {
     }
 }
 
-fn log_change(way: Way, change: Change) {
+fn log_change(way: FetchWay, change: Change) {
     let rate = format!("{:.1} MB/s", change.rate / 1e6);
     let other_rate = format!("{:.1} MB/s", change.expected_rate / 1e6);
     match way {
-        Way::Plain => tracing::info!(
+        FetchWay::Plain => tracing::info!(
             event = "xet_slower",
             xet = rate,
             plain = other_rate,
             "the load is slower with Xet than it was over plain HTTP; continuing over plain HTTP"
         ),
-        Way::Xet => tracing::info!(
+        FetchWay::Xet => tracing::info!(
             event = "xet_faster",
             xet = other_rate,
             plain = rate,

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use super::connection::{Body, Connection};
 use super::context::FetchContext;
-use super::faster_way::Way;
+use super::faster_way::FetchWay;
 use super::sync::Lock;
 use ossc_base::{Extent, FileId, Priority};
 use ossc_modeldir::File;
@@ -208,7 +208,7 @@ fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
         && !limiter.is_ending.load(Ordering::Relaxed)
         && !shared.checksums.has_mismatched(file.id())
         && !queue.has_short_read()
-        && limiter.faster_way(Way::Plain) == Way::Xet;
+        && limiter.faster_way(FetchWay::Plain) == FetchWay::Xet;
     is_useful.then_some(terms)
 }
 
@@ -217,7 +217,7 @@ fn useful_terms(shared: &FetchContext, file: &File) -> Option<u32> {
 /// Each request for a term races against this future. A check after each block would not do, because a slow term may
 /// take very long to finish a block.
 pub(super) async fn xet_is_slower(shared: &FetchContext) {
-    while shared.term_limiter.faster_way(Way::Xet) == Way::Xet {
+    while shared.term_limiter.faster_way(FetchWay::Xet) == FetchWay::Xet {
         tokio::time::sleep(COMPARE_INTERVAL).await;
     }
 }

@@ -42,7 +42,7 @@ use super::connections::Role;
 use super::context::{FetchContext, ShutdownPhase};
 use super::error::{Cause, RequestError, RetryAction};
 use super::nic_balancer::NicFailure;
-use super::parts::Part;
+use super::parts::{Part, PartEnd};
 use super::peer_source::{PeerFetch, fetch_from_peers};
 use super::queue::Work;
 use super::request_size::RequestSizer;
@@ -51,7 +51,7 @@ use super::transfer::Transfer;
 use super::watchers;
 use ossc_base::{BlockIndex, Extent, Layout, Priority, error_chain};
 use ossc_modeldir::File;
-use ossc_origin::Error as OriginError;
+use ossc_origin::{Error as OriginError, OtherDials};
 use ossc_peer::OriginLease;
 
 /// Maximum backoff for a request that a reader waits for, so that the end of an outage is noticed soon.
@@ -73,6 +73,14 @@ enum OriginFetch {
     Done,
     /// A trial request, which only measures the store, has failed. The blocks are left to the peers that hold them.
     LeftToPeers,
+}
+
+/// What the server does with the range of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Ranges {
+    Served,
+    /// The server sends the whole object, so one request must fetch the rest of the file.
+    Ignored,
 }
 
 /// One connection's task.
@@ -147,8 +155,7 @@ impl<C: Connection + 'static> Worker<C> {
                     // The checksum is requested with HEAD, over a connection from the dialer's pool. If the network
                     // allows only a few connections, return this worker's connection to the pool first, so that the
                     // HEAD request can use it.
-                    let is_sharing = true;
-                    let was_released = self.source.release_if_scarce(is_sharing);
+                    let was_released = self.source.release_if_scarce(OtherDials::Unseen);
                     if was_released {
                         self.is_new_connection = true;
                     }
@@ -216,7 +223,7 @@ impl<C: Connection + 'static> Worker<C> {
             let bytes = if is_active { self.request_bytes() } else { 0 };
             // `released` completes if this connection is given up while it waits for work. That happens when the
             // network or the store accepts only a few connections.
-            let released = idle::released(&mut self.source, self.shared.peers.is_some());
+            let released = idle::released(&mut self.source, self.shared.other_dials());
             if is_active {
                 tokio::select! {
                     biased;
@@ -334,8 +341,7 @@ impl<C: Connection + 'static> Worker<C> {
                 self.request_sizer
                     .record(part.range.len(), started.elapsed().saturating_sub(transfer.latency));
             }
-            let is_complete = true;
-            return shared.queue.end_part(&part, is_complete);
+            return shared.queue.end_part(&part, PartEnd::Arrived);
         };
 
         tracing::debug!(
@@ -358,10 +364,7 @@ impl<C: Connection + 'static> Worker<C> {
         };
 
         let is_retried = may_retry && shared.queue.retry_part(&part);
-        // Reporting the part as incomplete would cancel the other parts of the block. So a part that is retried is
-        // reported as complete.
-        let is_complete = is_retried;
-        shared.queue.end_part(&part, is_complete);
+        shared.queue.end_part(&part, if is_retried { PartEnd::Retried } else { PartEnd::Failed });
         if is_retried {
             shared.queue.wake();
         }
@@ -399,23 +402,23 @@ impl<C: Connection + 'static> Worker<C> {
         // may wait for these blocks as long as the lease is held.
         let PeerFetch::ReadOrigin(lease) = fetch_from_peers(&mut transfer, priority).await else { return };
 
-        // `read_origin` sets `is_stream` if the server turns out not to support ranges, so that one request must
+        // `read_origin` changes `ranges` if the server turns out not to support ranges, so that one request must
         // fetch the rest of the file. `overtaken` completes when a peer can deliver the block instead, which cancels
         // the request to the store.
-        let is_stream = Cell::new(false);
+        let ranges = Cell::new(Ranges::Served);
         let overtaken = async {
             if let Some(lease) = &lease {
                 lease.overtaken().await;
             }
             // Never give way to a peer if the server does not support ranges, because the request would have to begin
             // at the first byte again.
-            if lease.is_none() || is_stream.get() {
+            if lease.is_none() || ranges.get() == Ranges::Ignored {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             biased;
-            outcome = self.try_origin(&mut transfer, priority, lease.as_ref(), &is_stream) => {
+            outcome = self.try_origin(&mut transfer, priority, lease.as_ref(), &ranges) => {
                 if outcome == OriginFetch::Done {
                     return;
                 }
@@ -445,9 +448,9 @@ impl<C: Connection + 'static> Worker<C> {
         transfer: &mut Transfer<'_>,
         priority: Priority,
         lease: Option<&OriginLease>,
-        is_stream: &Cell<bool>,
+        ranges: &Cell<Ranges>,
     ) -> OriginFetch {
-        transfer.choose_chunk_size(self.request_sizer.is_fast());
+        transfer.choose_chunk_size(self.request_sizer.chunk_speed());
         self.begin_request(transfer.file, transfer.remaining_range().len());
 
         let nic = transfer.shared.nics.rebalance(self.nic, Instant::now());
@@ -457,8 +460,7 @@ impl<C: Connection + 'static> Worker<C> {
 
         if lease.is_some_and(OriginLease::is_trial) {
             let tries = 1;
-            let accepts_whole_object = false;
-            match self.request(transfer, priority, tries, accepts_whole_object).await {
+            match self.request(transfer, priority, tries, Ranges::Served).await {
                 Ok(()) => return OriginFetch::Done,
                 Err(error @ RequestError::Origin(_)) => {
                     if error.action() == RetryAction::SlowDown {
@@ -470,13 +472,13 @@ impl<C: Connection + 'static> Worker<C> {
             }
         }
 
-        self.read_origin(transfer, priority, is_stream).await;
+        self.read_origin(transfer, priority, ranges).await;
         OriginFetch::Done
     }
 
-    /// Reads the blocks of a transfer from the object store, with all retries. Sets `is_stream` if the server does not
+    /// Reads the blocks of a transfer from the object store, with all retries. Changes `ranges` if the server does not
     /// support ranges.
-    async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, is_stream: &Cell<bool>) {
+    async fn read_origin(&mut self, transfer: &mut Transfer<'_>, priority: Priority, ranges: &Cell<Ranges>) {
         let shared = transfer.shared;
         let mut nic_changes = 0;
         let mut has_ignored_range = false;
@@ -487,7 +489,7 @@ impl<C: Connection + 'static> Worker<C> {
                 return;
             }
 
-            let Err(error) = self.request(transfer, priority, tries, is_stream.get()).await else { return };
+            let Err(error) = self.request(transfer, priority, tries, ranges.get()).await else { return };
             match error {
                 // The request was ended on purpose, and its remaining bytes are back in the queue.
                 RequestError::Preempted => return self.connect(self.nic),
@@ -511,7 +513,7 @@ impl<C: Connection + 'static> Worker<C> {
                     if !self.begin_stream(transfer) {
                         return;
                     }
-                    is_stream.set(true);
+                    ranges.set(Ranges::Ignored);
                 }
                 _ => {
                     if matches!(error, RequestError::Origin(OriginError::NoRanges { .. })) {
@@ -527,7 +529,11 @@ impl<C: Connection + 'static> Worker<C> {
                         }
                         RetryAction::SlowDown => shared.on_throttled(),
                         // The store may have refused only a later block of the range, so retry the first block alone.
-                        RetryAction::GiveUp if !is_stream.get() && transfer.keep_first_block() => continue,
+                        RetryAction::GiveUp
+                            if ranges.get() == Ranges::Served && transfer.keep_first_block() =>
+                        {
+                            continue;
+                        }
                         RetryAction::GiveUpFile => {
                             return shared.fail_file(transfer.file.id(), Cause::Changed(error));
                         }
@@ -548,11 +554,11 @@ impl<C: Connection + 'static> Worker<C> {
         transfer: &mut Transfer<'_>,
         priority: Priority,
         tries: u32,
-        is_stream: bool,
+        ranges: Ranges,
     ) -> Result<(), RequestError> {
         self.take_idle_connection();
         self.source.set_purpose(priority, tries);
-        if is_stream {
+        if ranges == Ranges::Ignored {
             self.source.accept_whole_object();
         }
 
@@ -586,8 +592,7 @@ impl<C: Connection + 'static> Worker<C> {
             "moving the request to a NIC that is faster, or that is being retried"
         );
         self.connect(nic);
-        let is_throttled = false;
-        self.shared.queue.count_retry(is_throttled);
+        self.shared.queue.count_retry(RetryAction::TryAgain);
     }
 
     /// Replaces the connection of a request that has stalled or is a straggler.
@@ -609,8 +614,7 @@ impl<C: Connection + 'static> Worker<C> {
         };
         self.reconnect(failure, &error_chain(error));
         transfer.mark_failing(error);
-        let is_throttled = false;
-        self.shared.queue.count_retry(is_throttled);
+        self.shared.queue.count_retry(RetryAction::TryAgain);
     }
 
     /// Replaces the blocks of a transfer with the rest of its file, because the server does not support ranges.
@@ -628,7 +632,7 @@ impl<C: Connection + 'static> Worker<C> {
             "the server ignores the Range header; fetching the file in order, over one connection"
         );
         *transfer = Transfer::new(shared, file, Extent { file: file.id(), blocks }, None);
-        transfer.choose_chunk_size(self.request_sizer.is_fast());
+        transfer.choose_chunk_size(self.request_sizer.chunk_speed());
         true
     }
 
@@ -661,7 +665,7 @@ impl<C: Connection + 'static> Worker<C> {
             () = shared.queue.next_reader(transfer.file.id(), transfer.block()), if is_broken => {}
             () = shared.reached(ShutdownPhase::Draining) => return false,
         }
-        shared.queue.count_retry(action == RetryAction::SlowDown);
+        shared.queue.count_retry(action);
 
         // The limit on connections may have fallen during the wait. If this connection now exceeds the limit, leave
         // its blocks to the active connections, because the store might not accept an additional connection.

@@ -86,12 +86,11 @@ impl WorkerThreads {
 
     /// Ends and joins the threads. Blocks in flight may still arrive until `timeout` expires.
     ///
-    /// If the load is complete, the remaining requests are aborted at once. Such requests have stalled, and their
-    /// blocks have arrived from another source.
-    pub(super) fn drain(&self, is_load_complete: bool, timeout: Duration) {
+    /// `first_phase` is [`ShutdownPhase::Halted`] to abort the remaining requests at once.
+    pub(super) fn drain(&self, first_phase: ShutdownPhase, timeout: Duration) {
         let FetchContext { queue, phase, .. } = &*self.shared;
         queue.close();
-        phase.send_replace(if is_load_complete { ShutdownPhase::Halted } else { ShutdownPhase::Draining });
+        phase.send_replace(first_phase);
 
         let mut threads = lock(&self.handles);
         if threads.ended.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {

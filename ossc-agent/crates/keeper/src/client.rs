@@ -18,7 +18,7 @@ use super::connection::Connection;
 use super::error::Error;
 use super::files::{IncompleteFiles, Withdrawal, withdraw};
 use super::protocol::{self, BLOCKING, Message, NON_BLOCKING, SOCKET};
-use super::reachability::Reachability;
+use super::reachability::{Reachability, Readers};
 use super::service;
 use super::shutdown::{Shutdown, is_container_ending};
 use ossc_base::lock;
@@ -228,8 +228,7 @@ impl Keeper {
         let group = &self.gate_fds.group;
         // `Reachability` searches the mount tables for bind mounts of a file. An "outside reader" would be a process
         // whose mount table is not visible from here.
-        let has_outside_readers = false;
-        let reachability = Reachability::new(has_outside_readers);
+        let reachability = Reachability::new(Readers::InThisContainer);
 
         // A bind mount of a stale file can outlast this agent, and then nothing would block its readers. So
         // `withdraw` makes the file unreadable before the keeper closes it. A file for which it returns `Pending`
@@ -291,9 +290,9 @@ impl Keeper {
         }
 
         let group = &self.gate_fds.group;
-        let has_outside_readers = is_container_ending();
+        let readers = if is_container_ending() { Readers::Anywhere } else { Readers::InThisContainer };
         // The last argument is a callback for each truncated file. Nothing more is to be done with such a file here.
-        incomplete.release_unused(group, &Reachability::new(has_outside_readers), |_, _| ());
+        incomplete.release_unused(group, &Reachability::new(readers), |_, _| ());
         incomplete.truncate(group);
     }
 

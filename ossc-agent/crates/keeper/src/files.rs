@@ -21,7 +21,7 @@ use nix::errno::Errno;
 use nix::sys::stat::{Mode, fchmod, fstat};
 use nix::unistd::ftruncate;
 
-use super::reachability::{self, Reachability, Way};
+use super::reachability::{self, Reach, Reachability};
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::{EventBuffer, Group, MAX_BATCH_EVENTS, Mark, PermissionEvent};
 use ossc_sys::{lease, procfs};
@@ -74,7 +74,7 @@ impl IncompleteFiles {
         &mut self,
         group: &Group,
         reachability: &Reachability,
-        mut on_emptied: impl FnMut(&OwnedFd, Way),
+        mut on_emptied: impl FnMut(&OwnedFd, Reach),
     ) {
         let mut released = HashSet::new();
         for (inode, fd) in &self.0 {
@@ -180,8 +180,8 @@ pub(super) enum Withdrawal {
     /// The file needs no more guarding, and was not truncated. It is complete, or it can only be reached by its
     /// hidden name.
     Kept,
-    /// The file was truncated. The `Way` says how a program might still have reached it, such as through a hard link.
-    Emptied(Way),
+    /// The file was truncated. The `Reach` says how a program might still have reached it, such as through a hard link.
+    Emptied(Reach),
 }
 
 /// Makes an incomplete file unreadable. Otherwise, after the keeper's exit, a program could read the missing bytes as
@@ -213,7 +213,7 @@ fn try_withdraw(file: &OwnedFd, group: &Group, reachability: &Reachability) -> i
     ftruncate(file, 0)?;
     // The warning says that the file will be fetched again. A deleted file needs no warning, because its download could
     // not have been continued anyway.
-    if way != Way::Deleted {
+    if way != Reach::Deleted {
         log_truncated(file, way.as_str());
     }
 

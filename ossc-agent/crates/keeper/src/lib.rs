@@ -47,7 +47,7 @@ mod tests;
 pub use client::{GateFds, Keeper, Settings};
 pub use error::Error;
 pub use pending_events::{InheritedEvent, PendingEvents, PendingRead};
-pub use server::{Config, run};
+pub use server::{ServerOptions, run};
 pub use service::{SERVICE_SOCKET, is_running as is_service_running, run_service};
 pub use shutdown::{KEEPER_NAME as PROCESS_NAME, Shutdown};
 pub use supervisor::{is_supervised, supervise};

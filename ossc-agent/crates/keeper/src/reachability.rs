@@ -27,7 +27,7 @@ const OWN_PROCESSES: &str = "ossc-";
 
 /// A way in which a program may still reach a file, other than by its hidden name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Reach {
     /// The file was deleted. No agent can continue its download, so it can be truncated without checking whether it
     /// is mounted.
     Deleted,
@@ -39,7 +39,7 @@ pub(super) enum Way {
     Unknown,
 }
 
-impl Way {
+impl Reach {
     /// A description for the log.
     pub(super) fn as_str(self) -> &'static str {
         match self {
@@ -51,37 +51,43 @@ impl Way {
     }
 }
 
+/// Where the programs that read the model may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Readers {
+    InThisContainer,
+    Anywhere,
+}
+
 /// Examines how files can be reached. It reads the mount tables only once, so use a new value for each round of checks.
 pub(super) struct Reachability {
-    has_outside_readers: bool,
+    readers: Readers,
     /// The mount tables, which are read on first use. `None` if the mount tables of some readers are not visible.
     mount_tables: OnceCell<Option<BTreeSet<String>>>,
 }
 
 impl Reachability {
-    /// Set `has_outside_readers` if programs outside of the caller's container may read the model.
-    pub(super) fn new(has_outside_readers: bool) -> Self {
-        Self { has_outside_readers, mount_tables: OnceCell::new() }
+    pub(super) fn new(readers: Readers) -> Self {
+        Self { readers, mount_tables: OnceCell::new() }
     }
 
     /// Returns a way in which the file might be opened besides its hidden name, or `None` if there is no such way.
-    pub(super) fn other_way(&self, file: &OwnedFd) -> io::Result<Option<Way>> {
+    pub(super) fn other_way(&self, file: &OwnedFd) -> io::Result<Option<Reach>> {
         let path = procfs::fd_path(file).read_link()?;
         let is_removed = path.to_string_lossy().ends_with(DELETED_SUFFIX);
         match fstat(file)?.st_nlink {
-            0 => return Ok(Some(Way::Deleted)),
+            0 => return Ok(Some(Reach::Deleted)),
             // The only link is the hidden name. That is not so if the opened name was removed: the remaining link is
             // then somebody's hard link, which the next arm reports.
             1 if !is_removed => {}
-            _ => return Ok(Some(Way::Linked)),
+            _ => return Ok(Some(Reach::Linked)),
         }
 
         // Read the mount tables only if they include those of all possible readers.
         let tables = self.mount_tables.get_or_init(|| self.sees_readers().then(mount_tables));
         match tables {
-            Some(tables) if is_mounted(&path, tables) => Ok(Some(Way::Mounted)),
+            Some(tables) if is_mounted(&path, tables) => Ok(Some(Reach::Mounted)),
             Some(_) => Ok(None),
-            None => Ok(Some(Way::Unknown)),
+            None => Ok(Some(Reach::Unknown)),
         }
     }
 
@@ -90,13 +96,14 @@ impl Reachability {
     /// In the host's pid namespace, /proc shows all processes. In another pid namespace, the answer depends on
     /// process 1. If that process belongs to ossc, the container runs only ossc, and the readers are elsewhere. If it
     /// is another program, such as an init system or a shell, the readers are assumed to be in this namespace, unless
-    /// `has_outside_readers` is set.
+    /// readers may be outside of it.
     fn sees_readers(&self) -> bool {
         // If even process 1 is not visible, then the mount option `hidepid=` hides the processes of other users.
         let Ok(init_name) = procfs::name_of(1) else { return false };
 
         let is_namespace_of_other_program = !init_name.starts_with(OWN_PROCESSES);
-        let readers_share_namespace = is_namespace_of_other_program && !self.has_outside_readers;
+        let readers_share_namespace =
+            is_namespace_of_other_program && self.readers == Readers::InThisContainer;
         procfs::is_initial_pid_namespace() || readers_share_namespace
     }
 }
@@ -145,17 +152,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("f"), dir.path().join("g"));
         let file = OwnedFd::from(File::create(&path).unwrap());
-        let way = || Reachability::new(false).other_way(&file).unwrap();
+        let way = || Reachability::new(Readers::InThisContainer).other_way(&file).unwrap();
         assert_eq!(way(), None);
         fs::hard_link(&path, &link).unwrap();
-        assert_eq!(way(), Some(Way::Linked));
+        assert_eq!(way(), Some(Reach::Linked));
         fs::remove_file(&link).unwrap();
         assert_eq!(way(), None);
         fs::hard_link(&path, &link).unwrap();
         fs::remove_file(&path).unwrap();
-        assert_eq!(way(), Some(Way::Linked));
+        assert_eq!(way(), Some(Reach::Linked));
         fs::remove_file(&link).unwrap();
-        assert_eq!(way(), Some(Way::Deleted));
+        assert_eq!(way(), Some(Reach::Deleted));
     }
 
     #[test]

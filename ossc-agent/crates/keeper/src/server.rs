@@ -1,80 +1,53 @@
-//! The keeper process, which keeps readers blocked while the agent restarts.
+//! Runs the keeper's poll loop, which keeps readers held while the agent restarts.
 //!
-//! While the agent is alive, the keeper only follows its messages. When the agent dies, the readers wait for a
-//! *successor*, which is a new agent that takes them over. No successor may come in time, or the agent may stop with
-//! incomplete files. The incomplete files are then hidden, and the keeper fails their readers with EIO.
+//! While the agent is alive, the keeper only follows its messages (`agent`). When the agent dies, the readers wait for a
+//! new agent that takes them over (`successor`). If none comes in time, or the agent stops with incomplete files, the
+//! keeper hides those files and fails their readers with EIO (`denial`).
 //!
-//! Either the agent starts its keeper, or the node's keeper service does (module `service`). A keeper of the service is
-//! called *outer*, because it runs outside of the agent's container.
+//! Either the agent starts its keeper, or the [keeper service](crate::service) does. A keeper of the service is called
+//! *outer*, because it runs outside of the agent's container.
 //!
-//! The keeper exits when no process has an incomplete file open, or when another keeper has taken over the readers. An
-//! incomplete file may still be reachable then, for example through a bind mount. The keeper truncates such a file so
-//! that nobody reads zeros, and waits until it is unmounted (module `discarded`).
+//! The keeper exits when no process has an incomplete file open, or when another keeper has taken over the readers
+//! (`replacement`). An incomplete file may still be reachable then, for example through a bind mount. The keeper
+//! truncates such a file so that nobody reads zeros, and waits until it is unmounted (`discarded`).
 //!
-//! The keeper runs one poll loop, and starts other threads only to truncate files. No error ends that loop: the keeper
-//! logs the error and retries.
+//! The keeper starts other threads only to truncate files. No error ends its loop: the keeper logs the error and retries.
 
+mod agent;
+mod denial;
 mod discarded;
+mod harden;
+mod listener;
 mod model_dir;
+mod replacement;
+mod successor;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
-use nix::fcntl::AtFlags;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::stat::fstatat;
-use nix::unistd::{dup2_stdin, setsid};
+use nix::unistd::dup2_stdin;
 
 use self::discarded::{DiscardedFiles, POLL_INTERVAL, take_signal};
+use self::harden::harden_process;
+use self::listener::Listener;
 use self::model_dir::ModelDir;
-use super::connection::Connection;
 use super::files::IncompleteFiles;
-use super::pending_events::{self, PendingEvents};
-use super::protocol::{self, BLOCKING, Message, RESPONSE_TIMEOUT, Received, SOCKET, answer};
-use super::reachability::{Reachability, Way};
-use super::service;
-use super::shutdown::{KEEPER_NAME, OWN_NAME, Shutdown};
-use super::takeover::{Takeover, take_over};
-use ossc_modeldir::unauthorized_uid;
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
+use super::shutdown::Shutdown;
 use ossc_sys::fanotify::Group;
-use ossc_sys::{kernel_lock, privileges, process, unix_socket, wait};
+use ossc_sys::{kernel_lock, unix_socket, wait};
 
-/// The signals that the keeper ignores, because it must not exit before its work is done.
-///
-/// SIGTERM is also blocked in the signal mask, so that the keeper can still read it from a signalfd. SIGIO arrives
-/// when a process opens a file while the keeper requests a lease on that file. SIGXFSZ arrives when the keeper's log
-/// reaches the file size limit.
-const IGNORED_SIGNALS: [Signal; 9] = [
-    Signal::SIGTERM,
-    Signal::SIGINT,
-    Signal::SIGHUP,
-    Signal::SIGQUIT,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGPIPE,
-    Signal::SIGIO,
-    Signal::SIGXFSZ,
-];
 /// Poll interval during a shutdown.
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long programs get to close their files after their calls have failed, before the keeper truncates the files.
-/// The time is short because Kubernetes may kill an evicted pod only 2 s after SIGTERM.
-const CLOSE_TIME: Duration = Duration::from_millis(500);
-/// When the keeper fails a dead agent's readers, it answers at least all descriptor numbers up to this value.
-///
-/// An answer to fanotify identifies its event by the descriptor number that the event had in the agent. The agent lists
-/// these numbers, but its list may be incomplete. So the keeper answers every number from 0 up to this value, or up to
-/// the highest listed number if that is greater. Trying every possible number would take up to a second.
-const MAX_UNLISTED_NUMBER: RawFd = 16_384;
 
 /// Settings from the keeper's command line.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct ServerOptions {
     /// The model directory whose readers are held. `None` if the keeper service started this keeper. The agent then
     /// sends the directory in a message.
     pub model_dir: Option<PathBuf>,
@@ -92,7 +65,7 @@ pub struct Config {
 
 /// Serves the agent at the other end of standard input, and that agent's successors. Returns when no file needs a
 /// keeper.
-pub fn run(config: &Config) -> io::Result<()> {
+pub fn run(config: &ServerOptions) -> io::Result<()> {
     harden_process()?;
 
     let sigterm = SigSet::from(Signal::SIGTERM);
@@ -106,33 +79,8 @@ pub fn run(config: &Config) -> io::Result<()> {
     serve(config, agent, Some(terminate))
 }
 
-/// Makes this process hard to kill by accident, and sets its privileges and limits.
-fn harden_process() -> io::Result<()> {
-    // In its own session, the keeper receives no signals that a terminal or `kill` sends to the agent's process group.
-    if let Err(error) = setsid() {
-        tracing::debug!(event = "keeper_session_failed", %error, "cannot start a new session for the keeper");
-    }
-    process::ignore_signals(&IGNORED_SIGNALS)?;
-
-    // The process name differs from the agent's, so that `pkill ossc-agent` does not kill the keeper.
-    if let Err(error) = std::fs::write(OWN_NAME, KEEPER_NAME) {
-        tracing::debug!(event = "keeper_rename_failed", %error, "cannot change the keeper's process name");
-    }
-
-    // This write fails without CAP_SYS_RESOURCE. The OOM killer then treats the keeper like any small process, and
-    // kills it last.
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-1000") {
-        tracing::debug!(event = "keeper_oom_failed", %error, "cannot exempt the keeper from the OOM killer");
-    }
-
-    privileges::set_nondumpable()?;
-    privileges::retain_capabilities(privileges::KEEPER);
-    process::raise_nofile_limit()?;
-    Ok(())
-}
-
 /// Serves the agent at the other end of this socket, and that agent's successors. `terminate` receives SIGTERM.
-pub(super) fn serve(config: &Config, agent: OwnedFd, terminate: Option<SignalFd>) -> io::Result<()> {
+pub(super) fn serve(config: &ServerOptions, agent: OwnedFd, terminate: Option<SignalFd>) -> io::Result<()> {
     unix_socket::set_timeout(agent.as_fd(), RESPONSE_TIMEOUT)?;
     let Some(model_dir) = ModelDir::open_or_receive(config.model_dir.as_deref(), agent.as_fd())? else {
         return Ok(());
@@ -191,12 +139,6 @@ enum Phase {
     Replaced,
 }
 
-impl Phase {
-    fn denying(hidden: bool) -> Self {
-        Self::Denying { hidden, since: Instant::now() }
-    }
-}
-
 /// State of the connection to the agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AgentState {
@@ -228,7 +170,7 @@ struct Leftovers {
 /// The state of the keeper's poll loop.
 struct KeeperProcess {
     model_dir: ModelDir,
-    /// See [`Config::awaits_service`].
+    /// See [`ServerOptions::awaits_service`].
     awaits_service: bool,
     group: Group,
     /// The file with the list of held readers (`PendingEvents`), which the agent writes.
@@ -242,7 +184,7 @@ struct KeeperProcess {
     /// Whether the agent has announced that another agent will start within the deadline.
     handover_expected: bool,
     /// Whether the last agent exited without sending `Goodbye`, the message that ends a clean stop. If so, the keeper
-    /// calls [`Config::clean_up`] before it exits.
+    /// calls [`ServerOptions::clean_up`] before it exits.
     is_abandoned: bool,
     phase: Phase,
     /// Receives SIGTERM.
@@ -373,110 +315,6 @@ impl KeeperProcess {
         }
     }
 
-    fn read_agent(&mut self) {
-        let Phase::Guarding(agent, _) = &self.phase else { return };
-
-        match protocol::receive(agent.as_fd()) {
-            Ok(Received::Message(message, fds)) => self.handle_message(message, fds),
-            Ok(Received::Unknown | Received::Version(_)) => {
-                tracing::error!(
-                    event = "agent_message_unknown",
-                    "the keeper ignores an unknown message from its agent"
-                )
-            }
-            Ok(Received::Closed) => self.on_agent_closed(),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => {
-                tracing::error!(
-                    event = "agent_connection_failed",
-                    %error,
-                    "the keeper cannot read from its agent, and treats it as dead"
-                );
-                self.on_agent_closed();
-            }
-        }
-    }
-
-    fn handle_message(&mut self, message: Message, mut fds: Vec<OwnedFd>) {
-        match message {
-            Message::Hold => {
-                for fd in fds {
-                    self.files.add(fd);
-                }
-            }
-            Message::Release(inode) => self.files.release(inode),
-            Message::Sync => self.on_sync(),
-            Message::Leave(deadline) => {
-                self.deadline = deadline;
-                self.handover_expected = true;
-            }
-            Message::Successor => self.successor = fds.pop(),
-            Message::Goodbye { last } => self.on_goodbye(last),
-            _ => tracing::error!(
-                event = "agent_message_unexpected",
-                received = ?message,
-                "the keeper ignores an unexpected message from its agent"
-            ),
-        }
-    }
-
-    /// Handles `Sync`, with which the agent says that it has sent all its files. Answers with `Ready`, unless this
-    /// keeper has resigned.
-    fn on_sync(&mut self) {
-        if let Phase::Guarding(agent, state) = &mut self.phase
-            && *state != AgentState::Resigned
-        {
-            answer(agent.as_fd(), Message::Ready { is_outer: self.model_dir.is_outer }, &[]);
-            *state = AgentState::Acknowledged;
-        }
-    }
-
-    /// Handles a clean stop of the agent.
-    ///
-    /// The agent has already hidden the incomplete files, so the keeper starts to fail their readers at once. If
-    /// `must_exit` is set, the keeper acts as if its container were stopping.
-    fn on_goodbye(&mut self, must_exit: bool) {
-        if must_exit && self.shutdown.is_none() {
-            self.shutdown = Some(Shutdown::Container);
-        }
-        self.has_resigned = false;
-
-        let hidden = true;
-        let previous_phase = std::mem::replace(&mut self.phase, Phase::denying(hidden));
-        self.waiting_agent = match previous_phase {
-            Phase::Guarding(agent, _) => Some(agent),
-            _ => None,
-        };
-    }
-
-    /// Handles an agent that closed its connection without `Goodbye`. Its readers, if any, now wait for a successor.
-    fn on_agent_closed(&mut self) {
-        if self.is_replaced() {
-            self.phase = Phase::Replaced;
-            return;
-        }
-
-        self.is_abandoned = true;
-        if self.files.is_empty() {
-            self.phase = Phase::Done;
-            return;
-        }
-
-        let incomplete = self.files.len();
-        let model_dir = &self.model_dir;
-        let deadline_s = self.deadline.as_secs();
-        let was_announced = std::mem::take(&mut self.handover_expected);
-        if was_announced {
-            let message = "the agent was stopped; its readers are held for the next one";
-            tracing::info!(event = "agent_detached", incomplete, %model_dir, deadline_s, "{message}");
-        } else {
-            let message = "the agent died; its readers are held until another one takes over";
-            tracing::warn!(event = "agent_died", incomplete, %model_dir, deadline_s, "{message}");
-        }
-
-        self.phase = Phase::Waiting { until: Instant::now() + self.deadline };
-    }
-
     /// Does the work that is due in the current phase, and moves on to the next phase if this one is over.
     fn advance_phase(&mut self) {
         match self.phase {
@@ -520,404 +358,9 @@ impl KeeperProcess {
         ossc_modeldir::check_unlocked(&self.model_dir.path, Duration::ZERO)
             .is_err_and(|error| is_busy(&error))
     }
-
-    /// Hides the incomplete files and then fails their readers, because the deadline has passed.
-    ///
-    /// If hiding fails, the readers are failed anyway, and the keeper stays until hiding succeeds. As long as the
-    /// keeper runs, nobody can read zeros from the parts of a visible file that were never downloaded.
-    fn expire(&mut self) {
-        let hidden = match self.model_dir.hide_incomplete() {
-            Ok(()) => true,
-            // A starting agent holds the lock. That agent will hide the files, or take them over.
-            Err(error) if is_busy(&error) => return,
-            Err(error) => {
-                tracing::error!(
-                    event = "incomplete_hide_failed",
-                    %error,
-                    "cannot hide incomplete files; retrying"
-                );
-                false
-            }
-        };
-        tracing::error!(
-            event = "takeover_timed_out",
-            incomplete = self.files.len(),
-            model_dir = %self.model_dir,
-            hidden,
-            "no agent took over in time; readers of incomplete files get EIO"
-        );
-
-        self.deny_held_readers();
-        self.phase = Phase::denying(hidden);
-    }
-
-    /// Fails the readers that the dead agent held, and clears the list of held readers.
-    ///
-    /// The descriptors of these readers' events were closed with the agent. So the keeper answers by descriptor number.
-    fn deny_held_readers(&self) {
-        let listed = self.record.try_clone().and_then(PendingEvents::open).map(|record| record.peek());
-        let highest = match listed {
-            Ok(listed) => listed.iter().map(|(number, ..)| *number).fold(MAX_UNLISTED_NUMBER, RawFd::max),
-            // The list cannot be read, so answer every number that a process can have.
-            Err(_) => RawFd::MAX,
-        };
-
-        let possible_numbers = (0..=highest).take(process::MAX_OPEN_FILES);
-        for number in possible_numbers {
-            match self.group.deny_fd(number, Errno::EIO) {
-                Ok(()) => {}
-                // No waiting event has this number, as is true of most numbers.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => tracing::error!(
-                    event = "reader_answer_failed",
-                    %error,
-                    "cannot answer a reader, which stays held; hint: kill it with SIGKILL"
-                ),
-            }
-        }
-
-        // Clear the list, so that a later agent does not try to take over readers that were already answered.
-        if let Err(error) = pending_events::clear(self.record.as_fd()) {
-            tracing::error!(
-                event = "held_readers_clear_failed",
-                %error,
-                "cannot clear the list of held readers; the next agent will find readers that are gone"
-            );
-        }
-    }
-
-    /// Answers new readers with EIO. Moves to `Phase::Done` once the incomplete files are hidden and no process can
-    /// read any of them.
-    ///
-    /// After the container or machine has shut down, no process can block readers. So during a shutdown, the keeper
-    /// truncates each file that a program still has open. A read then returns no bytes instead of zeros, and the next
-    /// agent fetches the file again.
-    fn deny(&mut self) {
-        let Phase::Denying { hidden, since } = &mut self.phase else { return };
-        self.files.deny_readers(&self.group);
-
-        if !*hidden {
-            *hidden = self.model_dir.hide_incomplete().is_ok();
-        }
-        if *hidden {
-            let is_outer = self.model_dir.is_outer;
-            // Whether processes that this keeper cannot see may still reach the files.
-            let has_outside_readers = is_outer || self.shutdown == Some(Shutdown::Container);
-
-            // `release_unused` truncates the files that no process has open, but that a process could still reach. For
-            // each such file, this closure decides whether the keeper stays to fail future readers.
-            //
-            // - If the file has a hard link, no keeper stays, because the link may exist forever.
-            // - An outer keeper stays in all other cases.
-            // - A keeper that the agent started stays only if it sees a mount of the file. Such a keeper should exit
-            //   soon, because a supervisor keeps restarting the agent as long as the keeper is alive.
-            let discard = |file: &OwnedFd, way| {
-                let should_stay = way == Way::Mounted || (is_outer && way != Way::Linked);
-                if should_stay {
-                    self.discarded.add(file, &self.model_dir.path);
-                }
-            };
-            self.files.release_unused(&self.group, &Reachability::new(has_outside_readers), discard);
-        }
-
-        if self.shutdown.is_some() && since.elapsed() >= CLOSE_TIME {
-            self.files.truncate(&self.group);
-            // Files that could not be truncated are retried after another `CLOSE_TIME`.
-            *since = Instant::now();
-        }
-
-        if self.files.is_empty() {
-            tracing::debug!(
-                event = "keeper_finished",
-                "no process has an incomplete file open; the keeper exits"
-            );
-            self.phase = Phase::Done;
-        }
-    }
-
-    /// Accepts a connection from a new agent. If no other agent is connected, sends it what it needs to take over.
-    ///
-    /// The keeper remains responsible for the readers until the new agent sends `Adopt`.
-    fn accept_successor(&mut self) {
-        let socket = match unix_socket::accept(self.listener.socket.as_fd()) {
-            Ok(socket) => socket,
-            Err(error) => {
-                tracing::warn!(
-                    event = "keeper_accept_failed",
-                    %error,
-                    "the keeper cannot accept a connection; retrying"
-                );
-                return;
-            }
-        };
-
-        let accepts_successor =
-            matches!(self.phase, Phase::Waiting { .. } | Phase::Denying { .. }) && self.successor.is_none();
-        // Check the process even if no successor is accepted now, so that the reason for a refusal is logged.
-        let is_authorized = self.authorize(socket.as_fd());
-        let may_take_over = is_authorized && accepts_successor;
-        if !may_take_over {
-            return;
-        }
-
-        match self.send_inherited(socket.as_fd()) {
-            Ok(()) => self.successor = Some(socket),
-            Err(error) => tracing::warn!(
-                event = "takeover_failed",
-                %error,
-                "cannot send the held readers to a new agent; waiting for another one"
-            ),
-        }
-    }
-
-    /// Checks the user and the write access of the process that connected. Logs the reason if it is refused.
-    fn authorize(&self, socket: BorrowedFd<'_>) -> bool {
-        // The proof shows that the connecting process may write in the model directory.
-        let has_proof =
-            SOCKET.authorizer(&self.model_dir.path).is_ok_and(|has_write_access| has_write_access(socket));
-
-        // `Ok(None)` means that the user is authorized.
-        match unauthorized_uid(socket) {
-            Ok(None) if !has_proof => {
-                tracing::error!(
-                    event = "keeper_connection_refused",
-                    model_dir = %self.model_dir,
-                    "connection to the keeper refused: the process has the model directory read-only; hint: mount it \
-                     writable for the agent"
-                );
-                false
-            }
-            Ok(None) => true,
-            Ok(Some(uid)) => {
-                tracing::error!(
-                    event = "keeper_connection_refused",
-                    uid,
-                    "connection to the keeper refused; hint: start the agent as the keeper's user, or as root"
-                );
-                false
-            }
-            Err(error) => {
-                tracing::error!(
-                    event = "keeper_peer_unknown",
-                    %error,
-                    "connection to the keeper refused, because its user cannot be determined"
-                );
-                false
-            }
-        }
-    }
-
-    /// Sends a successor the list of held readers, the incomplete files and the group.
-    fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
-        protocol::send(socket, Message::Record, &[self.record.as_fd()], BLOCKING)?;
-        protocol::send_all(socket, Message::Files, &self.files.descriptors())?;
-        protocol::send(socket, Message::Group, &[self.group.as_fd()], BLOCKING)
-    }
-
-    /// Reads the successor's answer. With `Adopt`, the successor becomes this keeper's agent.
-    fn read_successor(&mut self) {
-        let Some(successor) = self.successor.take() else { return };
-
-        match protocol::receive(successor.as_fd()) {
-            Ok(Received::Message(Message::Adopt(deadline), _)) => {
-                tracing::info!(
-                    event = "takeover_completed",
-                    model_dir = %self.model_dir,
-                    "another agent has taken over"
-                );
-
-                self.deadline = deadline;
-                self.handover_expected = false;
-                self.has_resigned = false;
-                self.is_abandoned = false;
-                self.phase = Phase::Guarding(successor, AgentState::Connected);
-            }
-            Ok(Received::Closed) => tracing::warn!(
-                event = "successor_exited",
-                "an agent exited before it had taken over; waiting for another one"
-            ),
-            Ok(Received::Version(version)) => {
-                tracing::error!(
-                    event = "successor_version_mismatched",
-                    version,
-                    "an agent of another version cannot take over; waiting for another one"
-                );
-            }
-            Ok(_) => tracing::error!(
-                event = "successor_message_unexpected",
-                "unexpected message from an agent that is taking over; waiting for another one"
-            ),
-            Err(error) => tracing::warn!(
-                event = "successor_connection_failed",
-                %error,
-                "cannot read from an agent that is taking over; waiting for another one"
-            ),
-        }
-    }
-
-    /// Resigns, which means asking the agent to get another keeper, in these two cases:
-    ///
-    /// - This keeper belongs to a service that is stopping, so the keeper must exit before the agent.
-    /// - The agent started this keeper, and a keeper service has appeared since. A keeper of the service is preferable,
-    ///   because it outlives the agent's container.
-    ///
-    /// To ask, the keeper shuts down its side of the connection. It keeps holding the readers until the agent has
-    /// started the other keeper.
-    fn resign_if_due(&mut self) {
-        let Phase::Guarding(agent, state @ AgentState::Acknowledged) = &mut self.phase else { return };
-
-        // Limit how often the keeper searches for a service. Each search takes five system calls, and this function
-        // runs after every message. The agent sends a message for each file, so there can be many.
-        let now = Instant::now();
-        let seeks_service = self.awaits_service && now >= self.next_service_search;
-        if seeks_service {
-            self.next_service_search = now + POLL_INTERVAL;
-        }
-
-        if self.shutdown.is_some() && self.model_dir.is_outer {
-            tracing::info!(
-                event = "keeper_resigned",
-                model_dir = %self.model_dir,
-                "the keeper service is stopping; this keeper exits once its agent has another one"
-            );
-        } else if seeks_service && service::is_running() {
-            tracing::info!(
-                event = "keeper_service_found",
-                "a keeper service has started; this keeper exits once its agent has a keeper from the service"
-            );
-        } else {
-            return;
-        }
-
-        // This fails if the agent has closed the socket. The next read then reports the closed socket.
-        unix_socket::shut_down_writing(agent.as_fd()).ok();
-        *state = AgentState::Resigned;
-        self.has_resigned = true;
-    }
-
-    /// Whether the agent has started another keeper, and that keeper holds the readers.
-    fn is_replaced(&mut self) -> bool {
-        if !self.listener.is_replaced() {
-            return false;
-        }
-
-        // Connect like a starting agent, only to find out whether another keeper answers. An agent would also pass the
-        // descriptors that its service manager has stored, but a keeper has none.
-        let model_dir = &self.model_dir.path;
-        let mut no_restored_fds = None;
-        match take_over(model_dir, &mut no_restored_fds) {
-            // Either answer shows that another keeper is running.
-            Ok(Takeover::Refused | Takeover::Inherited(_)) => return true,
-            // The agent was killed before it passed the readers to the other keeper. Listen again, so that the next
-            // agent finds this keeper.
-            Ok(Takeover::NoKeeper) => {
-                if let Ok(socket) = SOCKET.listen(model_dir) {
-                    self.listener = Listener::new(socket, model_dir);
-                }
-            }
-            Err(error) => {
-                tracing::debug!(event = "other_keeper_unreachable", %error, "cannot ask the other keeper")
-            }
-        }
-        false
-    }
-
-    /// Passes the readers to another keeper service, if this container is stopping and such a service is running.
-    /// Returns whether a keeper of that service acknowledged the readers.
-    ///
-    /// This keeper sends the same messages as an agent that is stopped for a restart.
-    fn hand_over(&mut self) -> bool {
-        let now = Instant::now();
-        let is_needed = self.shutdown == Some(Shutdown::Container) && !self.files.is_empty();
-        if !is_needed || now < self.next_hand_over {
-            return false;
-        }
-        self.next_hand_over = now + POLL_INTERVAL;
-
-        let Ok(socket) = service::connect() else { return false };
-        let Some(next_keeper) =
-            service::request_keeper(socket, &self.model_dir.path, Some(&self.model_dir.name))
-        else {
-            return false;
-        };
-
-        let deadline = match self.phase {
-            Phase::Waiting { until } => until.saturating_duration_since(now),
-            _ => Duration::ZERO,
-        };
-        // Messages carry whole seconds, so round up.
-        let deadline_s = deadline.as_secs() + u64::from(deadline.subsec_nanos() > 0);
-
-        let incomplete = self.files.len();
-        let model_dir = &self.model_dir;
-        match self.send_readers(next_keeper, Duration::from_secs(deadline_s)) {
-            Ok(()) => {
-                let message = "a keeper of the next keeper service holds the readers";
-                tracing::info!(event = "keeper_handed_over", incomplete, %model_dir, deadline_s, "{message}");
-                true
-            }
-            Err(error) => {
-                let message = "cannot hand the readers over to the next keeper service; hint: see its log";
-                tracing::warn!(event = "keeper_hand_over_failed", %error, %model_dir, "{message}");
-                false
-            }
-        }
-    }
-
-    /// Sends the keeper `next` everything that it needs to hold the readers. `deadline` is how long they may still
-    /// wait for an agent.
-    fn send_readers(&self, mut next: Connection, deadline: Duration) -> io::Result<()> {
-        let gate_fds = [self.group.as_fd(), self.record.as_fd(), self.listener.socket.as_fd()];
-        next.start(deadline, gate_fds, &self.files.descriptors())?;
-
-        next.send(Message::Leave(deadline), &[])?;
-        if let Some(agent) = &self.successor {
-            next.send(Message::Successor, &[agent.as_fd()])?;
-        }
-        Ok(())
-    }
 }
 
 /// Whether the error says that an agent holds the lock of the model directory.
 fn is_busy(error: &ossc_modeldir::Error) -> bool {
     matches!(error, ossc_modeldir::Error::Busy { .. })
-}
-
-/// The socket at which agents find this keeper.
-struct Listener {
-    socket: OwnedFd,
-    /// The socket's file in the state directory, or `None` if that file could not be examined.
-    name: Option<SocketName>,
-}
-
-/// Identifies the file of a listening socket in the model's state directory (`.ossc`). If another keeper listens
-/// under the same name, the file has another inode.
-struct SocketName {
-    state_dir: File,
-    inode: u64,
-}
-
-impl SocketName {
-    fn find(model_dir: &Path) -> Option<Self> {
-        let state_dir = ossc_modeldir::state_dir(model_dir).ok()?;
-        let inode = socket_inode(&state_dir)?;
-        Some(Self { state_dir, inode })
-    }
-}
-
-impl Listener {
-    fn new(socket: OwnedFd, model_dir: &Path) -> Self {
-        Self { socket, name: SocketName::find(model_dir) }
-    }
-
-    /// Whether the socket's name in the state directory now belongs to the socket of another keeper.
-    fn is_replaced(&self) -> bool {
-        let Some(name) = &self.name else { return false };
-        socket_inode(&name.state_dir).is_some_and(|inode| inode != name.inode)
-    }
-}
-
-fn socket_inode(state_dir: &File) -> Option<u64> {
-    fstatat(state_dir, SOCKET.name(), AtFlags::AT_SYMLINK_NOFOLLOW).ok().map(|stat| stat.st_ino)
 }

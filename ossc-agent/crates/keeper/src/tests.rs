@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::connection::Connection;
 use super::protocol::{self, Message, SOCKET};
-use super::server::{Config, serve};
+use super::server::{ServerOptions, serve};
 use super::{
     Error, GateFds, Inherited, InheritedEvent, Keeper, PendingEvents, PendingRead, RestoredFds, Settings,
     Takeover,
@@ -51,8 +51,11 @@ impl KeeperFixture {
         let inode = Inode { dev: stat.st_dev, ino: stat.st_ino };
         let (group, record) = (Group::new().unwrap(), PendingEvents::create().unwrap());
         let (ours, theirs) = unix_socket::pair().unwrap();
-        let config =
-            Config { model_dir: Some(dir.path().to_owned()), awaits_service: false, clean_up: |_, _| () };
+        let config = ServerOptions {
+            model_dir: Some(dir.path().to_owned()),
+            awaits_service: false,
+            clean_up: |_, _| (),
+        };
         let keeper = thread::spawn(move || serve(&config, theirs, None).unwrap());
         let gate_fds = GateFds::new(&group, &record).unwrap();
         let files = [file.as_fd()];

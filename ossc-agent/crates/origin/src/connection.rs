@@ -33,7 +33,7 @@ use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Received, Response};
 use super::credentials::Credentials;
 use super::error::{Error, ErrorResponse, Result, ServiceError};
-use super::http_source::{Archive, Ask, HttpSource};
+use super::http_source::{Archive, Ask, Coverage, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::route::{MAX_REDIRECTS, Route};
@@ -58,6 +58,23 @@ const MAX_REPEATED_BYTES: u64 = 4 << 20;
 /// Maximum number of bytes to read of an error document. The error documents of OSS have about 1 KiB.
 const MAX_ERROR_BODY: u64 = 64 << 10;
 
+/// Whether a client sees all attempts to connect that compete with its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OtherDials {
+    /// All attempts go through this client's dialer.
+    Seen,
+    /// Others use the same network path, such as peers. They are assumed to need a connection.
+    Unseen,
+}
+
+/// The two kinds of request that go to different servers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Socket {
+    #[default]
+    Plain,
+    Terms,
+}
+
 /// One HTTP/1.1 connection, owned by one task.
 #[derive(Default)]
 pub struct Connection {
@@ -77,11 +94,11 @@ pub struct Connection {
     accepts_whole: bool,
     /// See [`Self::accept_term`].
     accepts_term: bool,
-    /// Whether `idle` and `server` currently belong to requests for Xet terms, rather than to plain requests.
+    /// The kind of request to which `idle` and `server` currently belong.
     ///
     /// A `Connection` keeps one socket for terms and one for plain requests. The socket that is not in use waits in
     /// `other_idle`.
-    is_for_terms: bool,
+    socket: Socket,
     /// The idle socket for the other kind of request.
     other_idle: Option<Stream>,
     /// The server for the other kind of request.
@@ -134,20 +151,17 @@ impl Connection {
     ///
     /// The socket is given away only while new connections are hard to open, for example behind a NAT whose table is
     /// full. Another request counts as needing the socket if its attempt to connect is overdue.
-    ///
-    /// The caller sets `is_sharing` if this node loads the model together with other nodes. Their attempts to connect
-    /// are not visible here, so this function assumes that they need the socket.
-    pub fn release_if_scarce(&mut self, is_sharing: bool) -> bool {
+    pub fn release_if_scarce(&mut self, others: OtherDials) -> bool {
         let session = self.sources.get(usize::from(self.source.0)).and_then(|located| located.session());
         let (Some(session), Some(server)) = (session, self.server.as_ref()) else { return false };
 
         let dial_stats = &session.dialer.stats;
-        let is_needed = (is_sharing || dial_stats.overdue() > 0) && dial_stats.is_scarce();
+        let is_needed = (others == OtherDials::Unseen || dial_stats.overdue() > 0) && dial_stats.is_scarce();
         if !is_needed {
             return false;
         }
 
-        // Close the second socket too (see `is_for_terms`), because connections are scarce.
+        // Close the second socket too (see `socket`), because connections are scarce.
         self.other_idle = None;
         // A socket with leftover bytes in its buffer cannot serve another request, so do not give it away.
         let Some(stream) = self.idle.take_if(|idle| idle.received.is_empty()) else { return false };
@@ -234,7 +248,8 @@ impl Connection {
         // Some sources send an object's digest only in response to a request for the whole object. If the range covers
         // the object anyway, use that form of request, which saves a separate request for the digest.
         let is_whole = range.len() == object.size && source.needs_digest_request();
-        let form = Form { is_whole, headers: source.get_headers(is_whole) };
+        let coverage = if is_whole { Coverage::Whole } else { Coverage::Range };
+        let form = Form { is_whole, headers: source.get_headers(coverage) };
         let recovery = AuthRecovery::default();
         let mut get = Get {
             source,
@@ -272,9 +287,9 @@ impl Connection {
             let is_corrected = get.recovery.recover(get.session, &error).await;
             if is_corrected {
                 self.signed_head = None;
-            } else if is_bad_request && get.form.headers != get.source.get_headers(/* is_whole */ false) {
+            } else if is_bad_request && get.form.headers != get.source.get_headers(Coverage::Range) {
                 // Some stores reject the headers that ask for checksums. Retry with the headers of a ranged GET.
-                get.form.headers = get.source.get_headers(/* is_whole */ false);
+                get.form.headers = get.source.get_headers(Coverage::Range);
             } else {
                 // The last correctable fault is a different spelling of the ETag. Any other error is returned here.
                 self.recover_etag(get, error).await?;

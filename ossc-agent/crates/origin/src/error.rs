@@ -108,6 +108,19 @@ impl ossc_http::request_observer::RequestError for Error {
     }
 }
 
+/// Whether the size and the modification time of an object with another ETag still match the listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SizeAndTime {
+    Same,
+    DifferentOrUnknown,
+}
+
+impl SizeAndTime {
+    pub(crate) fn same_if(is_same: bool) -> Self {
+        if is_same { Self::Same } else { Self::DifferentOrUnknown }
+    }
+}
+
 impl Error {
     pub(super) fn setting(setting: &'static str, value: &str, reason: &'static str) -> Self {
         Self::Setting { setting, value: value.to_owned(), reason }
@@ -129,10 +142,9 @@ impl Error {
         Self::Protocol { target: target.to_owned(), reason: reason.into() }
     }
 
-    /// Builds the error for a response whose ETag differs from the listed ETag. `looks_same` means that the object's
-    /// size and modification time still match the listing.
-    pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, looks_same: bool) -> Self {
-        let (cause, advice) = if looks_same {
+    /// Builds the error for a response whose ETag differs from the listed ETag.
+    pub(super) fn changed(target: &str, expected: &ETag, found: &ETag, metadata: SizeAndTime) -> Self {
+        let (cause, advice) = if metadata == SizeAndTime::Same {
             let cause = "its size and time are unchanged, so the store or a cache in front of it sends other ETags \
                          than it lists, unless it was replaced during the load within a second";
             (cause, "; hint: set --endpoint to the store itself")

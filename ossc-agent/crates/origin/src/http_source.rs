@@ -67,6 +67,14 @@ pub struct Archive {
     pub tail: Vec<u8>,
 }
 
+/// How much of its object a request is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    Whole,
+    /// The request has a `Range` header.
+    Range,
+}
+
 /// A bucket or a repository.
 ///
 /// Only `session` and `list` are required. The default methods assume that the server sends each object itself, without
@@ -107,8 +115,8 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         Ok(object.clone())
     }
 
-    /// Returns the additional headers for a GET. `_is_whole` means that the GET has no `Range` header.
-    fn get_headers(&self, _is_whole: bool) -> Headers {
+    /// Returns the additional headers for a GET.
+    fn get_headers(&self, _: Coverage) -> Headers {
         &[]
     }
 

@@ -51,7 +51,7 @@ mod tests;
 pub use self::body::Body;
 pub use self::client::{Client, DISTANT_FROM, EndpointProbe};
 pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Hub, Kind};
-pub use self::connection::Connection;
+pub use self::connection::{Connection, OtherDials};
 pub use self::credentials::Credentials;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};
 pub use self::credentials::oidc::Oidc;

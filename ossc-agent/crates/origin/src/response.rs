@@ -8,7 +8,7 @@
 use std::sync::{Once, OnceLock};
 use std::time::SystemTime;
 
-use super::error::{Error, Result};
+use super::error::{Error, Result, SizeAndTime};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::exchange::REQUEST_ID_HEADERS;
 use ossc_http::secret::Secret;
@@ -221,7 +221,7 @@ impl ResponseHead {
         {
             // If only the ETag differs, a cache may be rewriting ETags. The error message then mentions that cause.
             let looks_same = pin.is_none() && self.has_size_and_time(object);
-            return Err(Error::changed(target, expected, found, looks_same));
+            return Err(Error::changed(target, expected, found, SizeAndTime::same_if(looks_same)));
         }
 
         if let Err(reason) = self.check_length(object, range) {

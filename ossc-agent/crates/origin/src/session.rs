@@ -19,7 +19,7 @@ use super::clock::ServerClock;
 use super::credentials::Credentials;
 use super::credentials::cache::CredentialCache;
 use super::endpoint::Endpoint;
-use super::error::{Error, ErrorResponse, Result, ServiceError, sanitize_for_log};
+use super::error::{Error, ErrorResponse, Result, ServiceError, SizeAndTime, sanitize_for_log};
 use super::pause::Pause;
 use super::provider::Reaction;
 use super::response::is_same_second;
@@ -52,7 +52,7 @@ pub(crate) trait Signer: Debug + Send + Sync {
     /// The headers that sign a request.
     fn sign(
         &self,
-        request: &sign::Request<'_>,
+        request: &sign::UnsignedRequest<'_>,
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
@@ -155,7 +155,7 @@ impl Session {
             let bucket = &endpoint.bucket;
             let host = &endpoint.authority().host_header();
             let path = &endpoint.path(key);
-            let request = sign::Request { method, bucket, key, host, path, query, headers };
+            let request = sign::UnsignedRequest { method, bucket, key, host, path, query, headers };
             all_headers.extend(self.signer.sign(
                 &request,
                 endpoint.region(),
@@ -198,7 +198,12 @@ impl Session {
         // If the size and the modification time are unchanged, the ETag is the only sign that the object has changed.
         // `looks_same` passes this fact on to the error.
         let looks_same = listed.size == current.size && is_same_second(listed.modified, current.modified);
-        Error::changed(&self.object_url(&listed.key), &listed.etag, &current.etag, looks_same)
+        Error::changed(
+            &self.object_url(&listed.key),
+            &listed.etag,
+            &current.etag,
+            SizeAndTime::same_if(looks_same),
+        )
     }
 
     /// Returns the name of an object relative to the prefix. If the prefix is the object's own key, returns the last

@@ -24,7 +24,7 @@ use super::error::{Error, Result};
 
 /// The signed parts of a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Request<'a> {
+pub(super) struct UnsignedRequest<'a> {
     /// HTTP method, upper case.
     pub(super) method: &'a str,
     /// Bucket, even if it is not in the URL. Only OSS signs it.

@@ -24,7 +24,7 @@ use super::origin_limit::MEASURE_INTERVAL;
 use super::protocol::{self, ResponseHead};
 use super::request::{BUSY_TIMEOUT, HOLD_TIMEOUT, RequestOutcome, Role};
 use super::{Name, PeerContext, Peers};
-use ossc_base::{BlockIndex, FileId, lock};
+use ossc_base::{BlockIndex, FileId, Priority, lock};
 use ossc_http::{PeerRequest, Sink};
 
 /// How often to check whether to ask a second peer. A peer that holds the block answers within a few milliseconds.
@@ -220,7 +220,8 @@ impl BlockAttempt {
         };
 
         let line = protocol::block_line(object, block);
-        let headers = protocol::block_headers(role, hop, urgent);
+        let priority = if urgent { Priority::Demand } else { Priority::Background };
+        let headers = protocol::block_headers(role, hop, priority);
         let mut audited = match (&inner.audit, inner.store.file(file)) {
             (Some(audit), Some(stored)) => {
                 let range = stored.layout().range_of(block);

@@ -90,6 +90,14 @@ pub(super) struct PeerContext {
     pub(super) order_exchange: Mutex<Option<Arc<dyn OrderExchange>>>,
 }
 
+/// A block that this node can send.
+pub(super) struct ReadyBlock<'a> {
+    pub(super) file: &'a StoredFile,
+    pub(super) crc64: u64,
+    /// The node that read the block from the origin.
+    pub(super) fetched_by: Name,
+}
+
 /// Nodes from which a block came.
 #[derive(Debug, Clone)]
 pub(super) struct BlockProvenance {
@@ -238,8 +246,8 @@ impl PeerContext {
         tokio::task::spawn_blocking(move || inner.store.prepare(at)).await.map_err(std::io::Error::other)?
     }
 
-    /// File and checksum of a ready block, and the node that read the block from the origin.
-    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<(&StoredFile, u64, Name)> {
+    /// What is needed to send a block, if it is ready.
+    pub(super) fn block(&self, file: FileId, block: BlockIndex) -> Option<ReadyBlock<'_>> {
         let stored = self.store.file(file)?;
         let mut crc64 = stored.block_crc64(block)?;
         if self.test_hooks.corrupt_checksums {
@@ -250,7 +258,7 @@ impl PeerContext {
             Some(provenance) => provenance.fetched_by.clone(),
             None => self.me.clone(),
         };
-        Some((stored, crc64, fetched_by))
+        Some(ReadyBlock { file: stored, crc64, fetched_by })
     }
 
     /// Headers and body of a `have` reply, which announces this node's blocks to a peer.

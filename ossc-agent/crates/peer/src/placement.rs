@@ -87,12 +87,20 @@ pub(super) fn ranks(candidates: &[Candidate], object: ObjectId, block: BlockInde
     best.map(|slot| slot.map(|(.., node)| node))
 }
 
+/// An object whose blocks are placed on nodes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PlacedObject {
+    pub(super) object: ObjectId,
+    /// Number of its blocks.
+    pub(super) blocks: u32,
+}
+
 /// Computes the ranks of all blocks of a model, such that no node owns more than its share.
 ///
-/// `files` holds the id and the number of blocks of each file. The result is indexed by file, and then by block.
+/// The result is indexed by file, and then by block.
 /// Returns `None` if the model or the cluster is too large for the bound to apply.
-pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)]) -> Option<Vec<Vec<Ranks>>> {
-    let blocks = files.iter().map(|(_, blocks)| *blocks as usize).fold(0, usize::saturating_add);
+pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[PlacedObject]) -> Option<Vec<Vec<Ranks>>> {
+    let blocks = files.iter().map(|file| file.blocks as usize).fold(0, usize::saturating_add);
     if blocks > MAX_BOUNDED_SHARE * candidates.len() || candidates.len() > MAX_BOUNDED_NODES {
         return None;
     }
@@ -131,7 +139,7 @@ pub(super) fn bounded_ranks(candidates: &[Candidate], files: &[(ObjectId, u32)])
         best
     };
 
-    let place_file = |&(object, blocks): &(ObjectId, u32)| {
+    let place_file = |&PlacedObject { object, blocks }| {
         (0..blocks).map(|block| place(object, BlockIndex(block))).collect()
     };
     Some(files.iter().map(place_file).collect())
@@ -165,13 +173,14 @@ mod tests {
     #[test]
     fn no_node_owns_more_than_its_share_of_a_small_model() {
         let mut nodes = nodes(&[1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 0.0]);
-        let files = [1, 2, 3, 4].map(|id| (ObjectId::from_bytes([id; 16]), 38));
+        let files =
+            [1, 2, 3, 4].map(|id| PlacedObject { object: ObjectId::from_bytes([id; 16]), blocks: 38 });
         let bounded = bounded_ranks(&nodes, &files).unwrap();
         let owned = |node| bounded.iter().flatten().filter(|ranks| ranks[0] == Some(NodeIndex(node))).count();
         assert_eq!((0..8).map(owned).collect::<Vec<_>>(), [19, 19, 19, 19, 19, 19, 38, 0]);
         let plain = files
             .iter()
-            .flat_map(|(object, blocks)| (0..*blocks).map(|block| ranks(&nodes, *object, BlockIndex(block))));
+            .flat_map(|file| (0..file.blocks).map(|block| ranks(&nodes, file.object, BlockIndex(block))));
         let mut moved = 0;
         for (bounded, plain) in bounded.iter().flatten().zip(plain) {
             assert!(bounded.contains(&plain[0]) && bounded[1..].iter().all(|backup| *backup != bounded[0]));
@@ -180,7 +189,7 @@ mod tests {
         assert!((1..30).contains(&moved), "{moved} blocks have moved");
         nodes.reverse();
         assert_eq!(bounded_ranks(&nodes, &files), Some(bounded));
-        assert_eq!(bounded_ranks(&nodes, &[(files[0].0, 4000)]), None);
+        assert_eq!(bounded_ranks(&nodes, &[PlacedObject { blocks: 4000, ..files[0] }]), None);
     }
 
     proptest! {

@@ -16,7 +16,7 @@ use super::cluster_state::PeerAnnouncement;
 use super::connection_pool::{ConnectionPool, OutgoingRequest};
 use super::request::{HOLD_TIMEOUT, Role};
 use super::{Config, Error, Name, listener, membership, protocol};
-use ossc_base::BlockIndex;
+use ossc_base::{BlockIndex, Priority};
 
 /// Number of bytes of a block that the check receives. They fill several packets of the maximum size (MTU), whatever
 /// that size is.
@@ -121,8 +121,7 @@ async fn receive_block(
     let line = protocol::block_line(object, block);
     // `Role::Holder` asks the peer to send the block only from its own copy. `hop` counts the redirects so far.
     let hop = 0;
-    let urgent = true;
-    let headers = protocol::block_headers(Role::Holder, hop, urgent);
+    let headers = protocol::block_headers(Role::Holder, hop, Priority::Demand);
     let request = OutgoingRequest { headers: &headers, ..OutgoingRequest::get(to, &line, HOLD_TIMEOUT) };
     let (_, mut body) = pool.send(request).await?;
     let may_continue = |_buffered_bytes: usize| true;

@@ -26,7 +26,7 @@ use super::cluster_state::PeerAnnouncement;
 use super::id::{Name, ObjectId};
 use super::origin_limit::OriginReport;
 use super::request::{BlockRequest, HOLD_TIMEOUT, MAX_HOPS, Role};
-use ossc_base::BlockIndex;
+use ossc_base::{BlockIndex, Priority};
 
 /// Maximum size of a head, in bytes. The heads that this program sends take less than 600 bytes, not counting lists of
 /// addresses.
@@ -165,13 +165,13 @@ fn head(first_line: &str, headers: &[(&str, String)]) -> String {
 ///
 /// - `role` says whether the peer should read a missing block from the store (`Owner`) or not (`Holder`).
 /// - `hop` is the number of redirects that led to this request.
-/// - `urgent` means that a process is blocked until the block arrives. Otherwise the request only reads ahead.
-pub(super) fn block_headers(role: Role, hop: u8, urgent: bool) -> Headers {
+/// - `priority` is `Demand` if a process is blocked until the block arrives. Otherwise the request only reads ahead.
+pub(super) fn block_headers(role: Role, hop: u8, priority: Priority) -> Headers {
     let role = match role {
         Role::Owner => "owner",
         Role::Holder => "holder",
     };
-    let priority = if urgent { "read" } else { "ahead" };
+    let priority = if priority == Priority::Demand { "read" } else { "ahead" };
 
     vec![
         ("x-ossc-role", role.to_owned()),
@@ -444,7 +444,7 @@ mod tests {
     #[test]
     fn a_request_is_read_as_it_was_written() {
         let mut headers = request_headers(&name("c"), &name("n"));
-        headers.extend(block_headers(Role::Holder, 2, true));
+        headers.extend(block_headers(Role::Holder, 2, Priority::Demand));
         let line = block_line(object(), BlockIndex(7));
         let text = request_head(&line, &headers) + "rest";
         let (request, length) = parse_request(text.as_bytes()).unwrap().unwrap();

@@ -27,6 +27,7 @@ use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::PeerContext;
+use super::context::ReadyBlock;
 use super::id::Name;
 use super::protocol::{self, HEAD_ROOM, Headers, RequestKind};
 use super::refusal::Refusal;
@@ -219,7 +220,7 @@ impl Responder<'_> {
         // Make sure that the block's checksum is known. If the file was complete from the start, computing the checksum
         // may read the disk.
         inner.prepare((id, block)).await?;
-        let Some((file, crc64, fetched_by)) = inner.block(id, block) else {
+        let Some(ReadyBlock { file, crc64, fetched_by }) = inner.block(id, block) else {
             return self.send_small(404, vec![], &[]).await;
         };
 

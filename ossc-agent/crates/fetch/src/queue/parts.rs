@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{Queue, run_callbacks};
-use crate::parts::{Part, PartPolicy};
+use crate::parts::{Part, PartEnd, PartPolicy};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Layout, Priority, millis};
 use ossc_peer::PeerMode;
 
@@ -252,8 +252,8 @@ impl Queue {
 
     /// Records the end of a part. If the parts did not complete their block, the block goes back to the queue as a
     /// whole.
-    pub(crate) fn end_part(&self, part: &Part, is_complete: bool) {
-        let is_block_missing = self.state.with(|state| state.parts.end(part, is_complete));
+    pub(crate) fn end_part(&self, part: &Part, end: PartEnd) {
+        let is_block_missing = self.state.with(|state| state.parts.end(part, end));
         if is_block_missing {
             self.give_back(&part.extent());
         }

@@ -1,6 +1,7 @@
 //! Tests of large blocks that are fetched in parts.
 
 use super::*;
+use crate::parts::PartEnd;
 
 const LARGE: u64 = 4 << 20;
 const SLICE: u64 = ossc_base::Layout::SLICE_BYTES;
@@ -187,7 +188,7 @@ fn the_last_blocks_are_split_until_a_part_fails() {
     let halves = [next(&mut parts).unwrap(), parts.next(u64::MAX).unwrap()];
     let ranges = [ByteRange::new(LARGE, LARGE / 2 * 3), ByteRange::new(LARGE / 2 * 3, 2 * LARGE)];
     assert_eq!(halves.each_ref().map(|half| half.range), ranges);
-    assert!(!parts.end(&halves[0], false) && parts.end(&halves[1], true));
+    assert!(!parts.end(&halves[0], PartEnd::Failed) && parts.end(&halves[1], PartEnd::Arrived));
     assert_eq!(next(&mut parts), None);
 }
 

@@ -21,11 +21,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::{OriginRequest, Transfer};
+use super::{OriginRequest, Sender, Transfer};
+use crate::connection::Body;
 use crate::connections::Role;
 use crate::error::RequestError;
 use crate::progress::BlockState;
 use crate::request_size::part_bytes;
+use crate::stall_detector::{Received, WaitKind};
 use crate::stragglers::{ENDGAME, Pace, SLOW_NIC, is_straggler};
 use ossc_base::Layout;
 use ossc_flow::ConnectionController;
@@ -89,8 +91,71 @@ fn bytes_in(rate: f64, time: Duration) -> u64 {
 }
 
 impl Transfer<'_> {
+    /// Waits until `receive` takes bytes from a body, or until the body stalls or is too slow. `receive` may be
+    /// cancelled and called again.
+    pub(super) async fn wait<B: Body, T>(
+        &self,
+        body: &mut B,
+        mut receive: impl AsyncFnMut(&mut B) -> Result<T, RequestError>,
+        sender: &Sender<'_>,
+    ) -> Result<T, RequestError> {
+        // `tracked` is `Some` only for a request for whole blocks, because the stall detector compares only the waits
+        // of such requests. `limit` is the time after which the loop below checks for a stall, and `buffered` is the
+        // number of bytes that the body had buffered at the last check.
+        let (meter, limit, mut buffered, mut tracked) = match sender {
+            Sender::Origin(request) => {
+                let wait = self.shared.stall_detector.track(WaitKind::Chunk, request.timeout);
+                (&request.meter, request.timeout.duration, body.received().len(), Some((request, wait)))
+            }
+            Sender::Part(request) => (&request.meter, request.timeout, body.buffered(), None),
+            Sender::Peer(_) => return receive(body).await,
+        };
+
+        let mut last_progress = Instant::now();
+        loop {
+            // Give up a connection that is far slower than the others. A part may always be given up, but a request
+            // for whole blocks only if `may_replace_straggler` allows it.
+            let is_part = tracked.is_none();
+            let may_give_up = is_part || self.may_replace_straggler();
+            if may_give_up && meter.is_trickling() {
+                return Err(RequestError::Straggler { blames_nic: false });
+            }
+
+            let arrived_before = meter.arrived();
+            if let Some(received) = meter.wait(body, &mut receive, limit).await {
+                if received.is_ok()
+                    && let Some((_, wait)) = tracked
+                {
+                    wait.complete();
+                }
+                return received;
+            }
+
+            let buffered_before = std::mem::replace(&mut buffered, body.buffered());
+            // Bytes that arrive behind a lost TCP segment count as progress too, because a new connection would have
+            // to fetch them again.
+            let has_progress = buffered > buffered_before || meter.arrived() > arrived_before;
+            if has_progress {
+                // Record the progress without counting bytes. They are counted once they are taken from the body.
+                self.count_bytes(sender, 0);
+                last_progress = Instant::now();
+            }
+
+            if let Some((request, wait)) = &mut tracked {
+                let silent = self.shared.nics.has_no_rx_since(request.nic, last_progress);
+                let received = if has_progress { Received::Bytes } else { Received::Nothing };
+                if wait.is_stalled(received, silent) {
+                    return Err(RequestError::Stalled { silent });
+                }
+                self.check_speed(request, self.position + buffered as u64)?;
+            } else if !has_progress {
+                return Err(RequestError::Stalled { silent: false });
+            }
+        }
+    }
+
     /// Whether this transfer may still replace a very slow connection with a new connection.
-    pub(super) fn may_replace_straggler(&self) -> bool {
+    fn may_replace_straggler(&self) -> bool {
         self.connection.is_some() && self.stalls < MAX_STALLS_OF_STRAGGLER
     }
 

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{IDLE_TIMEOUT, POLL_INTERVAL, Worker};
 use crate::connection::Connection;
+use ossc_origin::OtherDials;
 
 /// Time after which all idle connections are closed, except the most recently used connection.
 const SURPLUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,7 +54,7 @@ impl<C: Connection + 'static> Worker<C> {
     /// Sometimes the network or the store accepts only a few connections. Connections are then scarce, and this worker
     /// releases its connection to all threads instead, even without peers.
     pub(super) fn share_connection(&mut self) {
-        let was_released = self.source.release_if_scarce(self.shared.peers.is_some());
+        let was_released = self.source.release_if_scarce(self.shared.other_dials());
         if was_released {
             self.is_new_connection = true;
         }
@@ -90,10 +91,10 @@ async fn close_expired<C>(idle: SharedConnections<C>, idle_since: Instant) {
 }
 
 /// Polls until connections have become scarce and `source` has therefore released its idle connection. Cancel safe.
-pub(super) async fn released(source: &mut impl Connection, has_peers: bool) {
+pub(super) async fn released(source: &mut impl Connection, others: OtherDials) {
     loop {
         sleep(POLL_INTERVAL).await;
-        if source.release_if_scarce(has_peers) {
+        if source.release_if_scarce(others) {
             return;
         }
     }

@@ -49,8 +49,7 @@ impl ModelDir {
         if let Some(path) = path {
             let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
             let descriptor = open(path, flags, Mode::empty())?;
-            let is_outer = false;
-            return Self::new(descriptor, None, is_outer).map(Some);
+            return Self::new(descriptor, None).map(Some);
         }
 
         match protocol::receive(agent)? {
@@ -61,9 +60,8 @@ impl ModelDir {
                     Some(pipe) => Some(read_name(pipe)?),
                     None => None,
                 };
-                let is_outer = true;
-                let model_dir = Self::new(descriptor, name, is_outer)?;
-                answer(agent, Message::Ready { is_outer }, &[]);
+                let model_dir = Self { is_outer: true, ..Self::new(descriptor, name)? };
+                answer(agent, Message::Ready { is_outer: true }, &[]);
                 Ok(Some(model_dir))
             }
             Received::Closed => Ok(None),
@@ -79,14 +77,20 @@ impl ModelDir {
         }
     }
 
-    fn new(descriptor: OwnedFd, name: Option<PathBuf>, is_outer: bool) -> io::Result<Self> {
+    fn new(descriptor: OwnedFd, name: Option<PathBuf>) -> io::Result<Self> {
         let path = fd_path(&descriptor);
         let name = match name {
             Some(name) => name,
             None => path.read_link()?,
         };
 
-        Ok(Self { path, name, is_outer, _usage: UsageLock::acquire(&descriptor), _descriptor: descriptor })
+        Ok(Self {
+            path,
+            name,
+            is_outer: false,
+            _usage: UsageLock::acquire(&descriptor),
+            _descriptor: descriptor,
+        })
     }
 
     /// Removes the incomplete files from the model directory. If there were any, also removes the symbolic link to the

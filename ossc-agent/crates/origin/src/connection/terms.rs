@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::signed_head::{Form, SignedHead};
-use super::{Connection, Received};
+use super::{Connection, Received, Socket};
 use crate::body::TermReader;
 use crate::error::{Error, ErrorResponse, Result};
 use crate::http_source::HttpSource;
@@ -84,8 +84,7 @@ impl Connection {
             }
         }
 
-        let is_for_terms = false;
-        self.select_socket(is_for_terms);
+        self.select_socket(Socket::Plain);
         let result = self.request_plain(source, target, object, range).await;
 
         // The hub may have said only now that the file is in Xet.
@@ -136,8 +135,7 @@ impl Connection {
         range: ByteRange,
         term: &Term,
     ) -> Result<Received> {
-        let is_for_terms = true;
-        self.select_socket(is_for_terms);
+        self.select_socket(Socket::Terms);
         let target = session.object_url(&object.key);
         let range = range.clip(term.in_file.end());
         let form = Form { is_whole: false, headers: &[] };
@@ -164,8 +162,7 @@ impl Connection {
             let decoder = Decoder::new(term, range.start());
             let term = Some(Box::new(TermReader { decoder, xet: Arc::clone(xet), key: object.key.clone() }));
             // Tell the caller that another request would reveal no further checksum of the file.
-            let has_checksums = true;
-            return Ok(Received { response, length: range.len(), digest: None, has_checksums, term });
+            return Ok(Received { response, length: range.len(), digest: None, has_checksums: true, term });
         };
         Err(response.observed.fail(error))
     }
@@ -173,9 +170,9 @@ impl Connection {
     /// Makes `idle` and `server` refer to the socket for this kind of request: Xet terms or plain HTTP.
     ///
     /// The two kinds of request alternate and go to different servers, so each kind keeps its own socket.
-    fn select_socket(&mut self, is_for_terms: bool) {
-        if self.is_for_terms != is_for_terms {
-            self.is_for_terms = is_for_terms;
+    fn select_socket(&mut self, socket: Socket) {
+        if self.socket != socket {
+            self.socket = socket;
             std::mem::swap(&mut self.idle, &mut self.other_idle);
             std::mem::swap(&mut self.server, &mut self.other_server);
         }

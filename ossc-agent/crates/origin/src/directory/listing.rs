@@ -21,7 +21,7 @@ use nix::errno::Errno;
 
 use super::access::DirectoryAccess;
 use super::thread_pool::ThreadPool;
-use crate::error::{Error, Result, sanitize_for_log};
+use crate::error::{Error, Result, SizeAndTime, sanitize_for_log};
 use crate::list::choose::{Selection, select_some};
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -167,10 +167,7 @@ impl Directory {
 
     /// Builds the error for a file whose ETag is now `found`, and no longer the listed ETag.
     pub(super) fn changed(&self, object: &Object, found: &ETag) -> Error {
-        // `looks_same` is for stores that change an ETag although size and time stay. A file's ETag is built from
-        // these.
-        let looks_same = false;
-        Error::changed(&self.url(&object.key), &object.etag, found, looks_same)
+        Error::changed(&self.url(&object.key), &object.etag, found, SizeAndTime::DifferentOrUnknown)
     }
 
     /// Converts an I/O error. If a network share hangs or has lost its server, the result is a transport error, which

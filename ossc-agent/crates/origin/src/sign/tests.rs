@@ -40,8 +40,8 @@ fn request<'a>(
     key: &'a str,
     query: &'a [(&'a str, &'a str)],
     headers: &'a [(&'a str, &'a str)],
-) -> Request<'a> {
-    Request { method, bucket: BUCKET, key, host: "", path: "", query, headers }
+) -> UnsignedRequest<'a> {
+    UnsignedRequest { method, bucket: BUCKET, key, host: "", path: "", query, headers }
 }
 
 fn authorization(headers: &[Header]) -> &str {
@@ -62,7 +62,7 @@ const OSS2_LIST: [(&str, &str); 8] = [
 
 struct V4Case {
     name: &'static str,
-    request: Request<'static>,
+    request: UnsignedRequest<'static>,
     token: Option<&'static str>,
     canonical: Option<&'static str>,
     canonical_hash: Option<&'static str>,
@@ -79,7 +79,7 @@ fn v4_cases() -> Vec<V4Case> {
     ];
     const CONTENT: [(&str, &str); 2] =
         [("content-type", "application/octet-stream"), ("content-md5", "1B2M2Y8AsgTpgAmY7PhCfg==")];
-    let request = |method, key, query, headers| Request {
+    let request = |method, key, query, headers| UnsignedRequest {
         method,
         bucket: BUCKET,
         key,
@@ -182,7 +182,8 @@ fn v4_agrees_with_the_sdks() {
             .chain(added.iter().map(|(name, value)| (*name, value.as_str())))
             .filter(|(name, _)| *name != "authorization")
             .collect();
-        let canonical = v4::canonical_request(&v4::OSS, &Request { headers: &headers, ..case.request });
+        let canonical =
+            v4::canonical_request(&v4::OSS, &UnsignedRequest { headers: &headers, ..case.request });
         if let Some(expected) = case.canonical {
             assert_eq!(canonical.as_str(), expected, "{}", case.name);
         }
@@ -258,8 +259,10 @@ fn v1_agrees_with_the_sdks() {
             .copied()
             .chain(added.iter().map(|(name, value)| (*name, value.as_str())))
             .collect();
-        let signed =
-            v1::string_to_sign(&Request { headers: &headers, ..request }, &httpdate::fmt_http_date(frozen()));
+        let signed = v1::string_to_sign(
+            &UnsignedRequest { headers: &headers, ..request },
+            &httpdate::fmt_http_date(frozen()),
+        );
         assert_eq!(signed.as_str(), text, "{name}");
     }
 }
@@ -287,7 +290,7 @@ fn s3_agrees_with_the_examples_of_aws() {
             "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
         ),
     ] {
-        let request = Request {
+        let request = UnsignedRequest {
             host: "examplebucket.s3.amazonaws.com",
             path: "/",
             ..request("GET", "", query, &headers)
@@ -300,7 +303,7 @@ fn s3_agrees_with_the_examples_of_aws() {
 #[test]
 fn s3_signs_host_path_and_all_headers_of_amazon_and_lists_them() {
     let headers = [("range", "bytes=0-9"), ("x-amz-request-payer", "requester")];
-    let request = Request {
+    let request = UnsignedRequest {
         host: "127.0.0.1:9000",
         path: "/examplebucket/a%20b",
         ..request("GET", "a b", &[], &headers)
@@ -325,7 +328,7 @@ fn requests_to_sts_are_signed_as_by_boto() {
         ("RoleSessionName", "a b"),
     ];
     let request =
-        Request { host: "sts.eu-west-1.amazonaws.com", path: "/", ..request("GET", "", &query, &[]) };
+        UnsignedRequest { host: "sts.eu-west-1.amazonaws.com", path: "/", ..request("GET", "", &query, &[]) };
     // SHA-256 of no bytes.
     let scheme = v4::sts("e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855");
     let added = v4::sign(&scheme, &request, "eu-west-1", &credentials(Some(TOKEN)), frozen()).unwrap();

@@ -15,7 +15,7 @@ use hmac::Hmac;
 use sha1::Sha1;
 use zeroize::Zeroizing;
 
-use super::{Header, Request, header_lines, mac};
+use super::{Header, UnsignedRequest, header_lines, mac};
 use crate::credentials::Credentials;
 use crate::error::Result;
 use ossc_http::secret::Secret;
@@ -27,7 +27,11 @@ use ossc_http::secret::Secret;
 const SIGNED_PARAMETERS: [&str; 3] = ["continuation-token", "location", "symlink"];
 
 /// Returns the headers to add to a request: the date, the security token if there is one, and the signature.
-pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: SystemTime) -> Result<Vec<Header>> {
+pub(crate) fn sign(
+    request: &UnsignedRequest<'_>,
+    credentials: &Credentials,
+    now: SystemTime,
+) -> Result<Vec<Header>> {
     let date = httpdate::fmt_http_date(now);
     let mut added: Vec<Header> = vec![("date", Zeroizing::new(date.clone()))];
     if let Some(token) = &credentials.security_token {
@@ -37,7 +41,7 @@ pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: System
     // The signature covers the request's own headers and the added headers.
     let mut headers = request.headers.to_vec();
     headers.extend(added.iter().map(|(name, value)| (*name, value.as_str())));
-    let text = string_to_sign(&Request { headers: &headers, ..*request }, &date);
+    let text = string_to_sign(&UnsignedRequest { headers: &headers, ..*request }, &date);
     let signature = signature(&credentials.access_key_secret, &text)?;
 
     added.push(("authorization", Zeroizing::new(format!("OSS {}:{signature}", credentials.access_key_id))));
@@ -45,7 +49,7 @@ pub(crate) fn sign(request: &Request<'_>, credentials: &Credentials, now: System
 }
 
 /// Returns the text that is signed. `date` is the value of the `Date` header.
-pub(super) fn string_to_sign(request: &Request<'_>, date: &str) -> Zeroizing<String> {
+pub(super) fn string_to_sign(request: &UnsignedRequest<'_>, date: &str) -> Zeroizing<String> {
     let header = |wanted: &str| {
         request.headers.iter().find(|(name, _)| *name == wanted).map_or("", |(_, value)| value.trim())
     };

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
-use super::{Header, Request, header_lines, mac};
+use super::{Header, UnsignedRequest, header_lines, mac};
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
 use ossc_http::secret::Secret;
@@ -116,7 +116,7 @@ impl<'a> Scope<'a> {
 /// Signs a request, and returns the headers to add to it.
 pub(crate) fn sign(
     scheme: &Scheme<'_>,
-    request: &Request<'_>,
+    request: &UnsignedRequest<'_>,
     region: &str,
     credentials: &Credentials,
     now: SystemTime,
@@ -132,7 +132,7 @@ pub(crate) fn sign(
 
     let mut headers = request.headers.to_vec();
     headers.extend(added.iter().map(|(name, value)| (*name, value.as_str())));
-    let request = Request { headers: &headers, ..*request };
+    let request = UnsignedRequest { headers: &headers, ..*request };
     let canonical = canonical_request(scheme, &request);
     let signature = signature(&scope, &credentials.access_key_secret, &string_to_sign(&scope, &canonical))?;
 
@@ -155,7 +155,7 @@ impl Scheme<'_> {
     }
 
     /// Returns the names of the signed headers, or an empty string if the scheme does not list them.
-    fn signed_names(&self, request: &Request<'_>) -> String {
+    fn signed_names(&self, request: &UnsignedRequest<'_>) -> String {
         if !self.is_as_sent {
             return String::new();
         }
@@ -167,7 +167,7 @@ impl Scheme<'_> {
 }
 
 /// Writes the request in the canonical form that the signature covers.
-pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &Request<'_>) -> Zeroizing<String> {
+pub(super) fn canonical_request(scheme: &Scheme<'_>, request: &UnsignedRequest<'_>) -> Zeroizing<String> {
     let mut headers = request.headers.to_vec();
     let (path, query) = if scheme.is_as_sent {
         headers.push(("host", request.host));

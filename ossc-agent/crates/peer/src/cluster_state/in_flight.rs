@@ -51,6 +51,13 @@ pub(crate) struct InFlight {
     pub(crate) completed: u64,
 }
 
+/// The place of a block in its request. Only first blocks count toward the limits on concurrent requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestPlace {
+    First,
+    Continuation,
+}
+
 impl InFlight {
     /// Number of requests to the origin.
     pub(crate) fn origin_count(&self) -> u32 {
@@ -83,17 +90,16 @@ impl InFlight {
 
     /// Records that the fetch of a block begins, or continues from another source.
     pub(crate) fn start(&mut self, at: BlockId, source: BlockSource, now: Instant) {
-        let is_continuation = false;
-        self.insert(at, source, is_continuation, now);
+        self.insert(at, source, RequestPlace::First, now);
     }
 
     /// Records a block that is read from the origin as part of the preceding block's request.
     pub(crate) fn start_continuation(&mut self, at: BlockId, now: Instant) {
-        let is_continuation = true;
-        self.insert(at, BlockSource::Origin, is_continuation, now);
+        self.insert(at, BlockSource::Origin, RequestPlace::Continuation, now);
     }
 
-    fn insert(&mut self, at: BlockId, source: BlockSource, is_continuation: bool, now: Instant) {
+    fn insert(&mut self, at: BlockId, source: BlockSource, place: RequestPlace, now: Instant) {
+        let is_continuation = place == RequestPlace::Continuation;
         let previous = self.remove(at);
         // A block that changes its source keeps its start time and its urgency.
         let since = previous.as_ref().map_or(now, |block| block.since);

@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::peer_table::{JOIN_DELAY, Node, PeerTable};
 use super::{BlockId, NodeIndex, SharedFiles};
-use crate::id::ObjectId;
-use crate::placement::{self, Candidate, Ranks};
+use crate::placement::{self, Candidate, PlacedObject, Ranks};
 use ossc_base::FileId;
 
 /// Interval at which the owners are recomputed even if no node has changed. That is necessary because a new node
@@ -143,29 +142,34 @@ impl Ownership {
             blocks.fill(None);
         }
 
-        // Group the files by their possible owners. The key is the list of owners. The value lists the files, each with
-        // its object id and its number of blocks.
-        let mut groups = BTreeMap::<Vec<NodeIndex>, Vec<(FileId, (ObjectId, u32))>>::new();
+        let mut groups = BTreeMap::<Vec<NodeIndex>, OwnerGroup>::new();
         for (file, blocks) in (0..).map(FileId).zip(files.block_counts()) {
-            let owners = owners_of(&self.owners, files, file).iter().map(|owner| owner.node).collect();
-            let group = groups.entry(owners).or_default();
-            if let Some(object) = files.object(file) {
-                group.push((file, (object, blocks)));
-            }
+            let Some(object) = files.object(file) else { continue };
+            let owners = owners_of(&self.owners, files, file);
+            let nodes = owners.iter().map(|owner| owner.node).collect();
+            let group =
+                groups.entry(nodes).or_insert(OwnerGroup { owners, files: Vec::new(), objects: Vec::new() });
+            group.files.push(file);
+            group.objects.push(PlacedObject { object, blocks });
         }
 
         for group in groups.into_values() {
-            let (ids, objects): (Vec<_>, Vec<_>) = group.into_iter().unzip();
-            // All files of a group have the same possible owners, so the first file stands for the group.
-            let owners = ids.first().map(|file| owners_of(&self.owners, files, *file)).unwrap_or_default();
-            let Some(group_ranks) = placement::bounded_ranks(&owners, &objects) else { continue };
-            for (file, file_ranks) in ids.iter().zip(group_ranks) {
+            let Some(group_ranks) = placement::bounded_ranks(&group.owners, &group.objects) else { continue };
+            for (file, file_ranks) in group.files.iter().zip(group_ranks) {
                 if let Some(cached) = self.ranks.get_mut(file.index()) {
                     *cached = file_ranks.into_iter().map(Some).collect();
                 }
             }
         }
     }
+}
+
+/// The files that have the same possible owners.
+struct OwnerGroup {
+    owners: Vec<Candidate>,
+    files: Vec<FileId>,
+    /// The object of each of `files`.
+    objects: Vec<PlacedObject>,
 }
 
 /// Returns those of `owners` that load or have this version of the file. While a new version of the model is rolled

@@ -19,7 +19,7 @@ use crate::clock::format_time;
 use crate::credentials::Credentials;
 use crate::error::{Error, Result};
 use crate::session::{Headers, Signer};
-use crate::sign::{Header, Request, mac};
+use crate::sign::{Header, UnsignedRequest, mac};
 use ossc_http::uri;
 
 /// The protocol version that requests declare. It is the first version with the current SAS format.
@@ -64,7 +64,7 @@ impl Signer for AzureSigner {
     /// puts them into the URL.
     fn sign(
         &self,
-        _: &Request<'_>,
+        _: &UnsignedRequest<'_>,
         _: Option<&str>,
         keys: &Credentials,
         _: SystemTime,

@@ -17,7 +17,7 @@ use crate::list::patterns::ObjectFilter;
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 use crate::session::{AuthRecovery, ControlRequest, Session, Signer};
-use crate::sign::{Header, Request};
+use crate::sign::{Header, UnsignedRequest};
 use ossc_base::{Digest, Object, Polynomial, SourceId};
 use ossc_http::exchange::Response;
 
@@ -46,7 +46,7 @@ pub(crate) struct Repository {
 impl Signer for HubHeaders {
     fn sign(
         &self,
-        _: &Request<'_>,
+        _: &UnsignedRequest<'_>,
         _: Option<&str>,
         keys: &Credentials,
         _: SystemTime,

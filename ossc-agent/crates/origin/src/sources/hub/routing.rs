@@ -15,7 +15,7 @@ use hyper::Method;
 use sha2::{Digest as _, Sha256};
 
 use super::repository::Repository;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, SizeAndTime};
 use crate::response::parse_etag;
 use crate::route::{MAX_REDIRECTS, Route};
 
@@ -123,12 +123,11 @@ impl Repository {
 
         let found = Sha256::digest(&*response.body);
         if *found != *listed.value() {
-            let has_same_size_and_time = false;
             return Err(Error::changed(
                 url,
                 &object.etag,
                 &ETag::new(&hex::encode(found)),
-                has_same_size_and_time,
+                SizeAndTime::DifferentOrUnknown,
             ));
         }
 
@@ -150,8 +149,7 @@ impl Repository {
         if let Some(found) = found
             && found != object.etag
         {
-            let has_same_size_and_time = false;
-            return Err(Error::changed(url, &object.etag, &found, has_same_size_and_time));
+            return Err(Error::changed(url, &object.etag, &found, SizeAndTime::DifferentOrUnknown));
         }
 
         let size = response.header("x-linked-size").and_then(|size| size.parse::<u64>().ok());

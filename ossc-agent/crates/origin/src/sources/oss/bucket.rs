@@ -17,12 +17,12 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Result, ServiceError};
-use crate::http_source::{Ask, HttpSource, crc64_xz};
+use crate::http_source::{Ask, Coverage, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::session::{AuthRecovery, ControlRequest, Headers, Session, Signer};
-use crate::sign::{Header, Request, v1, v4};
+use crate::sign::{Header, UnsignedRequest, v1, v4};
 use crate::source::Source;
 use crate::sources::bucket::head;
 use crate::sources::bucket::listing::{self, Bucket};
@@ -68,7 +68,7 @@ impl Signer for OssSigner {
 
     fn sign(
         &self,
-        request: &Request<'_>,
+        request: &UnsignedRequest<'_>,
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
@@ -122,7 +122,7 @@ impl HttpSource for OssBucket {
         Ok(self.stat(&object.key).await?.object)
     }
 
-    fn get_headers(&self, _: bool) -> Headers {
+    fn get_headers(&self, _: Coverage) -> Headers {
         // By default, OSS ignores an invalid range and sends the whole object. This header asks for HTTP's standard
         // behavior instead.
         &[("x-oss-range-behavior", "standard")]

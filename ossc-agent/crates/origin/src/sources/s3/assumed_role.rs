@@ -65,7 +65,7 @@ impl AssumedRole {
             let region = &self.signing_region(&sts.host);
 
             // The signer also serves requests for objects. A request to STS has no bucket and no object key.
-            let request = sign::Request {
+            let request = sign::UnsignedRequest {
                 method: "POST",
                 bucket: "",
                 key: "",

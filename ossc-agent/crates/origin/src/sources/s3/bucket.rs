@@ -22,12 +22,12 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, REGION_HEADER, Result};
-use crate::http_source::{Ask, HeaderLookup, HttpSource, crc64_xz};
+use crate::http_source::{Ask, Coverage, HeaderLookup, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
 use crate::session::{Headers, Session, Signer};
-use crate::sign::{Header, Request, v4};
+use crate::sign::{Header, UnsignedRequest, v4};
 use crate::source::Source;
 use crate::sources::bucket::head;
 use crate::sources::bucket::listing::{self, Bucket};
@@ -80,7 +80,7 @@ impl Signer for S3Signer {
 
     fn sign(
         &self,
-        request: &Request<'_>,
+        request: &UnsignedRequest<'_>,
         region: Option<&str>,
         credentials: &Credentials,
         now: SystemTime,
@@ -112,7 +112,8 @@ impl HttpSource for S3Bucket {
         Ok(self.describe(&object.key, Some(object.size), ask).await?.object)
     }
 
-    fn get_headers(&self, is_whole: bool) -> Headers {
+    fn get_headers(&self, coverage: Coverage) -> Headers {
+        let is_whole = coverage == Coverage::Whole;
         if is_whole && self.asks_for_checksum.load(Ordering::Relaxed) { CHECKSUM_MODE } else { &[] }
     }
 
@@ -174,8 +175,7 @@ impl S3Bucket {
     /// Fetches an object's metadata with a HEAD. If the object has a composite checksum, which is computed from the
     /// checksums of its parts, this function sends further HEADs to find the sizes of the parts.
     async fn describe(&self, key: &str, listed_size: Option<u64>, ask: Ask) -> Result<ListedObject> {
-        let is_whole = true;
-        let headers = self.get_headers(is_whole);
+        let headers = self.get_headers(Coverage::Whole);
         let mut response = self.session.request(Method::HEAD, key, &[], headers).await;
         // Status 400 may mean that the store rejects the header that asks for checksums. Try again without it.
         if !headers.is_empty() && has_status(&response, &[400]) {
