@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent download`. It needs no privileges, shows only complete files, and loses nothing when it is killed.
 //! An agent goes on with its files, and a Python wheel installs the program.
 
+mod endings;
 mod python;
 pub(crate) mod small;
 mod without_reader;
