@@ -19,7 +19,7 @@ use super::stale_files::LoadedFiles;
 use ossc_base::{Algorithm, ByteSize, Object};
 use ossc_modeldir::{Condition, FileRecord, ModelFiles};
 use ossc_spec::{Hub, HubCache};
-use ossc_sys::file::has_hole;
+use ossc_sys::file::{FileSystem, has_hole};
 use ossc_sys::procfs::fd_path;
 use ossc_sys::user_path;
 
@@ -88,9 +88,8 @@ impl<'a> Contents<'a> {
     pub fn has(&self, object: &Object, last_commit: Option<&String>) -> bool {
         let Some(file) = locate(self.cache, self.commit, object) else { return false };
         let condition = self.record_of(object).map(|(_, condition)| condition);
-        if matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
-            || self.lost_blob(object).is_some()
-        {
+        let seems_damaged = matches!(condition, Some(Condition::Incomplete | Condition::Damaged));
+        if (seems_damaged && !is_right_on_share(self.cache, object)) || self.lost_blob(object).is_some() {
             return false;
         }
 
@@ -167,6 +166,28 @@ impl<'a> Contents<'a> {
         file.metadata().is_ok_and(|found| found.len() == object.size)
             && ossc_modeldir::digest_of(&file, expected).is_ok_and(|found| found == *expected)
     }
+}
+
+/// Whether the cache is on a file system that other nodes may share, and the object's file there has its digest.
+///
+/// Call this before a file is taken for damaged because of the state of the model directory. On a share whose locks
+/// hold only within a node, that state proves nothing: a node whose start fails writes back the ready files that it
+/// has found, although another node may have completed their files since. That node's engine is using such a file.
+pub(crate) fn is_right_on_share(cache: &HubCache, object: &Object) -> bool {
+    let has_digest = || {
+        let folder = Folder::open(&cache.folder).ok()?;
+        // No gate watches such a file system, so opening the file cannot block.
+        if !matches!(FileSystem::of(File::open(folder.path()).ok()?), Ok(FileSystem::Other(_))) {
+            return None;
+        }
+
+        let entry = folder.entry(&paths::destination(cache, object).ok()?).ok()?;
+        entry.metadata().ok().filter(|found| found.is_file() && found.len() == object.size)?;
+        let expected = object.digest.as_ref()?;
+        let found = ossc_modeldir::digest_of(&File::open(fd_path(&entry)).ok()?, expected).ok()?;
+        Some(found == *expected)
+    };
+    has_digest() == Some(true)
 }
 
 /// Names of the blobs that other repositories keep in the shared store of huggingface_hub 2.

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use nix::unistd::geteuid;
 
-use super::contents::Contents;
+use super::contents::{Contents, is_right_on_share};
 use super::folder::{Existing, Folder, is_privileged};
 use super::leftovers::{link_unnamed_blobs, park_hidden_files};
 use super::links::{link_staged, link_without_symlink, remove_broken_links};
@@ -131,7 +131,10 @@ fn place(
         parent.give_file(file, folder)?;
     }
 
-    let existing = if fs::symlink_metadata(&path).is_ok() { Existing::Replace } else { Existing::Keep };
+    // A blob that another node has created since the check above stays too, because its engine may be opening it.
+    let is_replaced = |found: fs::Metadata| found.is_symlink() || cache.hub != Hub::HuggingFace;
+    let existing =
+        if fs::symlink_metadata(&path).is_ok_and(is_replaced) { Existing::Replace } else { Existing::Keep };
     let Err(error) = folder.hard_link(&destination, file, existing) else { return Ok(()) };
 
     // Fall back to moving the file, for a file system without hard links.
@@ -212,12 +215,13 @@ fn move_to_model_dir(cache: &HubCache, file: &ossc_modeldir::File) -> io::Result
 /// Removes each damaged file from its place in the cache.
 ///
 /// `linked` are the cached files that were linked into the model directory again. If `model` lacks the bytes of such
-/// a file, then the file was found to be damaged, and the load fetches it again.
+/// a file, then the file was found to be damaged, or another node has removed the link. The load fetches it again.
 pub(crate) fn remove_replaced(cache: &HubCache, model: &ModelFiles, linked: &[Object]) -> Result<()> {
     change(cache, |folder| {
         for object in linked {
             if let Some(file) = model.find(&object.name)
                 && file.lacks_bytes()
+                && !is_right_on_share(cache, object)
             {
                 folder.remove(&paths::destination(cache, file.object())?)?;
             }
@@ -378,6 +382,7 @@ fn destination_of(folder: &Folder, cache: &HubCache, record: &FileRecord) -> Opt
 fn is_damaged(folder: &Folder, cache: &HubCache, record: &FileRecord) -> bool {
     let condition = destination_of(folder, cache, record).map(|file| record.condition_of(&file));
     matches!(condition, Some(Condition::Incomplete | Condition::Damaged))
+        && !is_right_on_share(cache, record.object())
 }
 
 /// A file in the model directory whose record is complete.

@@ -9,6 +9,7 @@ use e2e::agent::{Agent, AgentCommand, AgentOutput, TIMEOUT, exit};
 use e2e::scratch::{run, unmount};
 use e2e::user;
 use nix::sys::signal::{Signal, kill};
+use oss_server::{Fault, Operation, Rule};
 
 use super::machine::{Machine, SHARDS, WEIGHT_BYTES, expect_way};
 use super::{VLLM, expect_model};
@@ -109,6 +110,43 @@ fn three_nodes_fill_one_cache_through_mounts_whose_locks_are_local_slow() -> any
     }
     ensure!(ended.iter().any(|node| node.log_text().contains("files_laid_out")), "no node has loaded");
     expect_model(&machine, &ended[0])
+}
+
+#[test]
+fn an_outdated_ready_file_of_another_node_costs_no_engine_its_blob_slow() -> anyhow::Result<()> {
+    let machine = Machine::with_hub(&[])?;
+    mount_share(&machine.home())?;
+    let faults = machine.site.origin().server().faults();
+    let ready = machine.model().join("ossc/.ossc/ready");
+    let found_by_second = machine.site.scratch_dir().join("ready");
+    let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-aT").arg(from).arg(to));
+
+    // The start of a second node reads the ready files while the first node still lacks a shard.
+    let stall = faults.add(Machine::stall(SHARDS[1]));
+    let go = machine.site.scratch_dir().join("go");
+    let first = machine.run().arg("--reader-timeout=3600").env("WAIT_FOR", &go).command(VLLM).spawn()?;
+    ensure!(stall.wait_held(1, TIMEOUT), "no request");
+    machine.wait_for_blobs(3)?;
+    copy(&ready, &found_by_second)?;
+    stall.remove();
+    fs::write(go, "")?;
+    let first = first.wait()?;
+    machine.wait_until_idle()?;
+    // That start fails, and undoes its changes by writing back what it has read.
+    copy(&found_by_second, &ready)?;
+
+    // A blob that the third node removes cannot come back.
+    let refusal = Fault::Error { status: 403, code: "AccessDenied".to_owned() };
+    let refusal = faults.add(Rule::new(refusal).operation(Operation::Get).key(SHARDS[1]));
+    let locks = [machine.model().join("ossc/.ossc/lock"), machine.cache().join(".locks")];
+    let third = on_other_node(&machine, machine.run().command(VLLM), &[&locks[0], &locks[1]])?.wait()?;
+    machine.wait_until_idle()?;
+    let later = String::from_utf8(machine.alone(&VLLM)?.stdout)?;
+    ensure!(later.trim() == first.output.trim(), "{later}\nis not\n{}", first.output);
+
+    refusal.remove();
+    expect_model(&machine, &third)?;
+    unmount(&machine.home())
 }
 
 /// A FUSE mount, whose server ends only when it is unmounted.
