@@ -38,10 +38,7 @@ pub(super) enum RequestError {
     /// The body ends before its range, although the response promised the whole range.
     #[error("the response body ended at byte {at} of the object, {missing} bytes too early")]
     ShortBody { at: u64, missing: u64 },
-    #[error(
-        "cannot read back the received bytes: another program has truncated the file, or the file does not fit \
-         into the address space (ulimit -v)"
-    )]
+    #[error("cannot read back the received bytes: another program has truncated the file")]
     LostBytes,
     /// The request has received nothing for too long.
     ///

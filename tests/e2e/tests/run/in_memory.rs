@@ -12,6 +12,7 @@ use e2e::process::kill_together;
 use e2e::python;
 use e2e::reader::{KINDS, PROCESS_KINDS};
 use e2e::scratch::{FileSystem, run, unmount};
+use e2e::user;
 use nix::sys::signal::Signal;
 use oss_server::{Config, Object};
 
@@ -110,6 +111,23 @@ fn the_disk_delays_no_program_and_gets_its_copy_afterwards() -> anyhow::Result<(
     ensure!(!machine.site.model_dir().join(".ossc/readers").exists(), "the socket is left");
     server.set_refusing(true)?;
     start.arg("--offline").command(["sh", "-c", &script]).run()?.expect_status(exit::OK)
+}
+
+#[test]
+fn a_file_that_exceeds_the_limit_on_the_address_space_goes_into_memory_slow() -> anyhow::Result<()> {
+    let limit = 600 * MIB;
+    let machine = Machine::new(Config::default(), shards(1, limit + 1))?;
+    let prlimit = ["prlimit", &format!("--as={limit}")];
+
+    let start = with_library(&machine).wrapped_by([&prlimit[..], &user::SETPRIV].concat());
+    // Otherwise the address space that glibc reserves would depend on the number of processors.
+    let start = start.env("MALLOC_ARENA_MAX", "1").option("--threads", "2");
+    let start = start.arg("--in-memory").option("--disk-copy", "off");
+    let ended = start.command(["sh", "-c", r#"cat "$MODEL_DIR"/*.bin | wc -c"#]).run()?;
+
+    ended.expect_event(WAY_CHOSEN, &["into memory"])?;
+    ensure!(ended.output.trim() == (limit + 1).to_string(), "{}", ended.log_text());
+    Ok(())
 }
 
 #[test]

@@ -29,7 +29,7 @@ use crate::verifier;
 use ossc_base::{BlockIndex, ByteRange, Layout};
 use ossc_sys::crc64::Crc64;
 use ossc_sys::file::{ALIGNMENT, AlignedBuffer, FileStat, has_hole};
-use ossc_sys::pages::{PIECE_SIZE, huge_page_size, page_size};
+use ossc_sys::pages::{PIECE_SIZE, has_address_limit, huge_page_size, page_size};
 
 /// The modification time is restored after each write only if the writes are, on average, at least this far apart.
 ///
@@ -331,11 +331,11 @@ impl File {
     /// Whether [`Self::receive_at`] is the fastest way to fill the file, which is true in memory with huge pages.
     ///
     /// `receive_at` receives bytes directly into a mapping of the file, and so saves a copy. With small pages, the page
-    /// faults of the mapping would cost more time than that copy.
+    /// faults of the mapping would cost more time than that copy. Under `ulimit -v`, the mapping may not fit.
     #[must_use]
     pub fn takes_from_sockets(&self) -> bool {
         let has_huge_pages = self.stat.write_size >= PIECE_SIZE || self.collapses();
-        self.has_parallel_writes() && has_huge_pages && self.size() >= PIECE_SIZE
+        self.has_parallel_writes() && has_huge_pages && self.size() >= PIECE_SIZE && !has_address_limit()
     }
 
     /// Receives at most `max` bytes of one block from the socket into the file at `offset`, without waiting.
