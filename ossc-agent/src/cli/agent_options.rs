@@ -17,6 +17,8 @@ pub(super) fn agent_options(flags: &Flags) -> impl Iterator<Item = &'static str>
         (flags.expire_time_sec.is_some_and(|seconds| seconds > 0), "--expire-time"),
         (!flags.pids.is_empty(), "--pid"),
         (!flags.cgroups.is_empty(), "--cgroup"),
+        (flags.takeover_deadline_sec.is_some(), "--takeover-deadline"),
+        (flags.restart_deadline_sec.is_some(), "--restart-deadline"),
     ];
     options.into_iter().filter_map(|(is_given, option)| is_given.then_some(option))
 }

@@ -43,8 +43,7 @@ const FLAGS_SHOWN_IN_HELP: [&str; 14] = [
 ];
 
 /// The options for a process that stays with the readers of a model, which a download does not.
-const OPTIONS_FOR_READERS: [&str; 5] =
-    ["--state-dir", "--takeover-deadline", "--restart-deadline", "--disk-copy", "--peers-linger"];
+const OPTIONS_FOR_READERS: [&str; 3] = ["--state-dir", "--disk-copy", "--peers-linger"];
 
 /// Arguments of `ossc-agent download`.
 #[derive(Debug, Args)]

@@ -316,10 +316,14 @@ impl AgentCommand {
     /// Adds the subcommand, the flags and the PROGRAM.
     fn add_arguments(&self, command: &mut Command) {
         command.args(self.subcommand).args(["--log-format", "json"]).args(&self.arguments);
-        let has_readers = !matches!(self.subcommand, Some("download" | "verify"));
+        let has_agent = match self.subcommand {
+            Some("download" | "verify") => false,
+            Some("run") => self.arguments.iter().any(|argument| argument == "--sudo"),
+            _ => true,
+        };
         let has_deadline =
             self.has_own_deadline || self.arguments.iter().any(|argument| argument == TAKEOVER_DEADLINE_FLAG);
-        if has_readers && !has_deadline {
+        if has_agent && !has_deadline {
             command.args([TAKEOVER_DEADLINE_FLAG, DEFAULT_TAKEOVER_SECONDS]);
         }
         if !self.command.is_empty() {

@@ -675,11 +675,15 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
         }
     }));
 
-    if settings.exit_when_complete && !settings.command.is_empty() {
-        warnings.push(
-            "--exit-when-complete has no effect with a PROGRAM: the agent exits when the program exits"
-                .to_owned(),
-        );
+    let options_of_the_end = [
+        (settings.exit_when_complete, "--exit-when-complete"),
+        (settings.peers.peers_linger_sec.is_some(), "--peers-linger"),
+    ];
+    for (is_given, option) in options_of_the_end {
+        if is_given && !settings.command.is_empty() {
+            warnings
+                .push(format!("{option} has no effect with a PROGRAM: ossc exits when the program exits"));
+        }
     }
     warnings
 }

@@ -374,11 +374,19 @@ fn the_cache_of_a_hub_takes_more_files_than_descriptors_slow() -> anyhow::Result
 #[test]
 fn run_names_an_option_that_it_cannot_follow() -> anyhow::Result<()> {
     let site = Site::with_download(&checkpoint("v1", 0))?;
-    let ended = site.run_as_user().option("--expire-time", "60").option("--memory-budget", "1G").run()?;
+    let options = [
+        ("--expire-time", "60"),
+        ("--memory-budget", "1G"),
+        ("--takeover-deadline", "5"),
+        ("--restart-deadline", "5"),
+        ("--peers-linger", "5"),
+    ];
+    let start = options.iter().fold(site.run_as_user(), |start, (option, value)| start.option(option, value));
+    let ended = start.run()?;
     ended.expect_status(exit::OK)?;
 
     let log = ended.log_text();
-    for option in ["--expire-time", "--memory-budget"] {
+    for (option, _) in options {
         ensure!(log.lines().any(|line| line.contains(option) && line.contains("has no effect")), "{log}");
     }
     Ok(())
