@@ -1,4 +1,4 @@
-//! Tests that a failure which repeats without progress ends a download with its cause, whichever step it is in.
+//! Tests that a failure which repeats without progress ends a download, in each step.
 
 use anyhow::ensure;
 use e2e::agent::AgentCommand;

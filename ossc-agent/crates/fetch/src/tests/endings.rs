@@ -1,4 +1,4 @@
-//! Tests that a failure which repeats without progress is reported with its cause, and that an outage is not.
+//! Tests which failures end a load, and that each has its cause.
 
 use super::*;
 use crate::buffers::MIN_CHUNK_SIZE;
