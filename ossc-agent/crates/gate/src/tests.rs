@@ -17,7 +17,6 @@ use self::fixture::{
 };
 use super::{GatedFile, Mode, RangeAccuracy, probe};
 use ossc_base::{AccessKind, ByteRange};
-#[cfg(debug_assertions)]
 
 const EXACT: Mode = Mode::PreContent { ranges: RangeAccuracy::Exact };
 const EIO: &str = "Input/output error";
