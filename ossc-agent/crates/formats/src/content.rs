@@ -12,6 +12,9 @@ use crate::path::{extension_of, split_folder};
 use crate::shard::unsharded_name;
 
 /// What the files with an extension contain. The case of an extension does not matter.
+///
+/// The probes of `trace` can use no crate, and know the commonest weights themselves. A test holds their list against
+/// this table.
 const EXTENSIONS: &[(&str, Content)] = &[
     ("safetensors", Weights(Some(Format::Safetensors))),
     ("pt", Weights(Some(Format::PyTorch))),
@@ -201,6 +204,41 @@ mod tests {
             for name in names.split(' ') {
                 assert_eq!(Format::of(name), expected, "{name}");
             }
+        }
+    }
+
+    /// The extensions of weights that `trace` finds only with `--path`.
+    const UNKNOWN_TO_PROBES: &str =
+        "ckpt ggml onnx_data tflite mlmodel nemo pdparams h5 msgpack ot distcp npz pb engine";
+
+    /// The ends of the paths that the probes take for weights. A pattern there is `b"gguf"` or `[_, b'.', b'p', b't']`.
+    fn endings_of_probes() -> Vec<String> {
+        let source = include_str!("../../../../ossc-ebpf/src/paths.rs");
+        let (before, _) = source.split_once("=> PATH_WEIGHTS,").unwrap();
+        let patterns = before.lines().last().unwrap().split('|');
+
+        patterns.map(|pattern| pattern.split(['"', '\'']).skip(1).step_by(2).collect()).collect()
+    }
+
+    #[test]
+    fn the_probes_know_the_same_weights_but_for_the_listed_ones() {
+        let endings = endings_of_probes();
+        let has_ending = |extension: &str, ending: &String| format!(".{extension}").ends_with(ending);
+
+        for (extension, content) in EXTENSIONS {
+            let is_listed = UNKNOWN_TO_PROBES.split(' ').any(|listed| listed == *extension);
+            let is_expected = matches!(content, Weights(_) | WeightsOrData(_)) && !is_listed;
+            let is_known = endings.iter().any(|ending| has_ending(extension, ending));
+            assert_eq!(
+                is_known, is_expected,
+                "{extension}: adapt ossc-ebpf/src/paths.rs or UNKNOWN_TO_PROBES"
+            );
+        }
+        for ending in &endings {
+            assert!(
+                EXTENSIONS.iter().any(|(extension, _)| has_ending(extension, ending)),
+                "{ending} has no row"
+            );
         }
     }
 

@@ -30,8 +30,9 @@ pub use content::{
     may_be_weights,
 };
 pub use names::{
-    CONSOLIDATED_INDEX, PICKLE_NAMES, SAFETENSORS_NAMES, is_checkpoint_folder, is_consolidated,
-    is_copy_folder, is_main_weights, is_safetensors, is_training_file, is_variant,
+    CONSOLIDATED_INDEX, MODEL_SAFETENSORS, PICKLE_NAMES, SAFETENSORS_NAMES, is_checkpoint_folder,
+    is_consolidated, is_copy_folder, is_main_weights, is_pickle, is_safetensors, is_training_file,
+    is_variant,
 };
 pub use path::{extension_of, split_folder};
 pub use role::{FileRole, PIPELINE_INDEX, is_essential, rival_names};

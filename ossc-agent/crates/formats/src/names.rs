@@ -3,15 +3,17 @@
 use crate::path::split_folder;
 use crate::shard::unsharded_name;
 
+/// The file name of a language model's weights in the preferred format.
+pub const MODEL_SAFETENSORS: &str = "model.safetensors";
 /// The file names of the weights in the preferred format, for transformers and for diffusers.
-pub const SAFETENSORS_NAMES: [&str; 2] = ["model.safetensors", "diffusion_pytorch_model.safetensors"];
+pub const SAFETENSORS_NAMES: [&str; 2] = [MODEL_SAFETENSORS, "diffusion_pytorch_model.safetensors"];
 /// The file names of the weights in PyTorch's own format, for transformers and for diffusers.
 pub const PICKLE_NAMES: [&str; 2] = ["pytorch_model.bin", "diffusion_pytorch_model.bin"];
 /// The index of the weights in Mistral's own format.
 pub const CONSOLIDATED_INDEX: &str = "consolidated.safetensors.index.json";
 /// The file name of a language model's main weights in each format.
 const MAIN_WEIGHTS: [&str; 7] = [
-    "model.safetensors",
+    MODEL_SAFETENSORS,
     "consolidated.safetensors",
     "pytorch_model.bin",
     "tf_model.h5",
@@ -31,6 +33,12 @@ const TRAINING_PREFIXES: [&str; 7] =
 #[must_use]
 pub fn is_safetensors(name: &str) -> bool {
     name.ends_with(".safetensors")
+}
+
+/// Whether a file has the extension by which engines look for weights in PyTorch's own format.
+#[must_use]
+pub fn is_pickle(name: &str) -> bool {
+    name.ends_with(".bin")
 }
 
 /// Whether a file name is that of weights in Mistral's own format, `consolidated*.safetensors`.
@@ -56,7 +64,7 @@ pub fn is_variant(file_name: &str) -> bool {
     stem.is_some_and(|stem| stem.contains('.'))
         && ["model", "pytorch_model", "diffusion_pytorch_model"].iter().any(|start| file_name.starts_with(start))
         // Qwen3.5 names its shards `model.safetensors-00001-of-00002.safetensors`. These are not variants.
-        && !file_name.starts_with("model.safetensors")
+        && !file_name.starts_with(MODEL_SAFETENSORS)
 }
 
 /// Whether a folder of this name contains a copy of the weights for another program, as `onnx` does.

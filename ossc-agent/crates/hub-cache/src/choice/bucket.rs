@@ -8,8 +8,8 @@
 use super::repository::Names;
 use ossc_base::Object;
 use ossc_formats::{
-    FileRole, is_checkpoint_folder, is_copy_folder, is_main_weights, is_named_like_weights, is_safetensors,
-    is_training_file, is_weights,
+    FileRole, MODEL_SAFETENSORS, is_checkpoint_folder, is_copy_folder, is_main_weights,
+    is_named_like_weights, is_safetensors, is_training_file, is_weights,
 };
 
 /// Returns the names of the files to copy from a bucket.
@@ -24,7 +24,7 @@ pub(super) fn files_to_copy(objects: &[Object], mut read: Names) -> Names {
     // An earlier upload may have left an index that names missing files. An engine that streams the model from the
     // bucket ignores such an index, but an engine that loads a local folder fails on it. So if there are other weights,
     // drop the index and use the safetensors files at the top level instead.
-    let has_other_weights = all_names.contains("model.safetensors")
+    let has_other_weights = all_names.contains(MODEL_SAFETENSORS)
         || (!root_safetensors.is_empty() && read.is_disjoint(&root_safetensors));
     let reads_missing_files = !read.is_subset(&all_names);
     if reads_missing_files && has_other_weights {

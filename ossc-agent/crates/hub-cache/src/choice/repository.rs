@@ -16,9 +16,9 @@ use crate::error::Result;
 use ossc_base::{ByteSize, Object};
 use ossc_formats::index::{MAX_INDEX_BYTES, components_of, shards_of};
 use ossc_formats::{
-    CONSOLIDATED_INDEX, FileRole, PICKLE_NAMES, PIPELINE_INDEX, SAFETENSORS_NAMES, extension_of, gguf,
-    index_name, is_consolidated, is_safetensors, is_setting, is_training_file, is_variant, split_folder,
-    unsharded_name,
+    CONSOLIDATED_INDEX, FileRole, MODEL_SAFETENSORS, PICKLE_NAMES, PIPELINE_INDEX, SAFETENSORS_NAMES,
+    extension_of, gguf, index_name, is_consolidated, is_pickle, is_safetensors, is_setting, is_training_file,
+    is_variant, split_folder, unsharded_name,
 };
 use ossc_origin::Client;
 use ossc_spec::Weights;
@@ -197,17 +197,12 @@ impl<'a, R: Reader> Repository<'a, R> {
     /// Returns the files for [`Weights::Indexed`]: the shards that the index names, or else all files of the best
     /// format.
     async fn indexed(&self) -> Result<Names> {
-        if let Some(names) = self.index_and_shards("model.safetensors").await? {
+        if let Some(names) = self.index_and_shards(MODEL_SAFETENSORS).await? {
             return Ok(names);
         }
 
-        for suffix in [".safetensors", ".bin"] {
-            let names = self.in_root(|name| name.ends_with(suffix));
-            if !names.is_empty() {
-                return Ok(names);
-            }
-        }
-        Ok(Names::new())
+        let safetensors = self.in_root(is_safetensors);
+        Ok(if safetensors.is_empty() { self.in_root(is_pickle) } else { safetensors })
     }
 
     /// Returns the files for [`Weights::AllSafetensors`].
@@ -268,12 +263,11 @@ impl<'a, R: Reader> Repository<'a, R> {
 
             // The program might start SGLang. If we downloaded only the indexed shards, SGLang would consider the
             // snapshot complete and never fetch the other safetensors files. So select those as well.
-            let has_shards = chosen.contains("model.safetensors.index.json");
+            let has_shards = chosen.contains(&index_name(MODEL_SAFETENSORS));
             return if has_shards { self.all_safetensors().await } else { Ok(chosen) };
         }
 
-        let candidates =
-            self.in_root(|name| is_safetensors(name) || name.ends_with(".bin") || gguf::is_model(name));
+        let candidates = self.in_root(|name| is_safetensors(name) || is_pickle(name) || gguf::is_model(name));
 
         let models: Names = candidates.iter().map(|name| unsharded_name(name)).collect();
         Ok(if models.len() == 1 { candidates } else { Names::new() })
