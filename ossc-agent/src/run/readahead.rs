@@ -9,9 +9,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use crate::agent::RUN_TARGET;
-use ossc_base::command_line::{self, is_shell};
 use ossc_base::error_chain;
 use ossc_config::Environment;
+use ossc_engines::command_line::{self, commands_of_script, is_shell};
 use ossc_order::{Error, PlanStore, StartRecord};
 use ossc_sys::process::find_program;
 use ossc_sys::{small_file, standard_error};
@@ -84,7 +84,8 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
         // The first operand is the path of the script. If it is not a file, as after `-c`, it is the script's text.
         let path = Path::new(&operands[0]);
         let text = if path.is_file() { read_script(path) } else { None };
-        return Some(StartRecord::for_script(text.as_ref().unwrap_or(&operands[0]), operands));
+        let commands = commands_of_script(text.as_ref().unwrap_or(&operands[0]));
+        return Some(StartRecord::for_script(&commands, operands));
     }
 
     // A script in a folder `bin` is an installed program. Its path does not change, so the path identifies its record.
@@ -96,7 +97,7 @@ fn script_record(words: &[String]) -> Option<StartRecord> {
 
     let text = read_script(&path)?;
     let mut shebang_words = text.lines().next()?.strip_prefix("#!")?.split_whitespace();
-    if shebang_words.any(is_shell) { Some(StartRecord::for_script(&text, words)) } else { None }
+    shebang_words.any(is_shell).then(|| StartRecord::for_script(&commands_of_script(&text), words))
 }
 
 fn find_in_path(name: &Path) -> Option<PathBuf> {

@@ -8,7 +8,6 @@
 mod access;
 mod backoff;
 mod blocks;
-pub mod command_line;
 mod digest;
 pub mod env_vars;
 pub mod hint;

@@ -6,7 +6,7 @@
 //!
 //! The options and their environment variables are those of `apptainer exec --help`.
 
-use ossc_base::command_line::program_name;
+use crate::command_line::program_name;
 use ossc_config::Environment;
 
 const PROGRAMS: [&str; 2] = ["apptainer", "singularity"];

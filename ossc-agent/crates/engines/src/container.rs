@@ -11,11 +11,13 @@ use std::path::Path;
 
 use super::start::Start;
 use super::table::ENGINES;
-use ossc_base::command_line::{self, program_name};
+use crate::command_line::{self, program_name};
 use ossc_config::{Environment, Subcommand};
 
 /// The programs that take Docker's command line.
 const CLIENTS: [&str; 3] = ["docker", "podman", "nerdctl"];
+/// Those of them that let a daemon start the container, which is then not their descendant.
+const DAEMON_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
 /// The options of these programs themselves that take no value (docker(1), podman(1)).
 const CLIENT_SWITCHES: [&str; 6] = ["-D", "--debug", "--tls", "--tlsverify", "-r", "--remote"];
 /// Where the container finds ossc.
@@ -70,6 +72,28 @@ pub fn container_command_with_ossc(
     ContainerRun::parse(command)?.with_ossc(program, run_arguments, env)
 }
 
+/// Returns `command` with the option that puts its container below the cgroup `parent`. Returns `None` unless a daemon
+/// starts a new container for the command.
+#[must_use]
+pub fn container_command_in_cgroup(command: &[OsString], parent: &str) -> Option<Vec<OsString>> {
+    let is_client = |word: &OsString| DAEMON_CLIENTS.contains(&program_name(&word.to_string_lossy()));
+    let subcommand = command.iter().position(is_client)? + 1;
+    let options = end_of_run(command, subcommand)?;
+
+    let mut words = command.to_vec();
+    words.insert(options, format!("--cgroup-parent={parent}").into());
+    Some(words)
+}
+
+/// The position after `run` or `container run`, if that is the subcommand at the position `subcommand`.
+fn end_of_run<Word: PartialEq<str>>(command: &[Word], subcommand: usize) -> Option<usize> {
+    match command.get(subcommand..)? {
+        [run, ..] if run == "run" => Some(subcommand + 1),
+        [container, run, ..] if container == "container" && run == "run" => Some(subcommand + 2),
+        _ => None,
+    }
+}
+
 /// A command that starts a new container.
 struct ContainerRun<'a> {
     /// The words up to `run`.
@@ -98,11 +122,7 @@ impl<'a> ContainerRun<'a> {
             subcommand += if takes_next_word { 2 } else { 1 };
         }
 
-        let length = match command.get(subcommand..)? {
-            [run, ..] if run == "run" => subcommand + 1,
-            [container, run, ..] if container == "container" && run == "run" => subcommand + 2,
-            _ => return None,
-        };
+        let length = end_of_run(command, subcommand)?;
         let (client, mut rest) = command.split_at(length);
 
         let mut options = Vec::new();

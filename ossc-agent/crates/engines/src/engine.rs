@@ -1,7 +1,7 @@
 //! Defines what ossc knows about an engine: the fields of a row in `table`.
 
 use super::arguments::{Arguments, Syntax};
-use ossc_base::command_line::strip_command;
+use crate::command_line::strip_command;
 use ossc_spec::{MemoryUse, Weights};
 
 pub(super) type Names = &'static [&'static str];

@@ -8,6 +8,7 @@
 //!
 //! | question | file |
 //! |---|---|
+//! | Which program stands behind wrappers such as env(1)? A new wrapper is one word there | [`command_line`] |
 //! | Which engine does a command start, and with which settings? | `start.rs`, `arguments.rs` |
 //! | Will the engine find the download behind its wrappers? | `start/wrappers.rs`, `apptainer.rs` |
 //! | Which models of a hub does it name? | `models.rs` |
@@ -18,6 +19,7 @@
 
 mod apptainer;
 mod arguments;
+pub mod command_line;
 mod container;
 mod copies;
 mod engine;
@@ -34,8 +36,8 @@ mod table;
 mod tests;
 mod url_options;
 
-pub use container::container_command_with_ossc;
+pub use container::{container_command_in_cgroup, container_command_with_ossc};
 pub use engine::{HealthRoute, WhileStarting};
-pub use preload::preload_of;
+pub use preload::{preload_of, removes_library};
 pub use process::{PortOwner, reads_only_header};
 pub use reading::{read, resolve};

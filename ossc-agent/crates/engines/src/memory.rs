@@ -7,7 +7,7 @@
 
 use super::arguments::Arguments;
 use super::start::{Start, environment};
-use ossc_base::command_line::{self, program_name};
+use crate::command_line::{self, program_name};
 use ossc_config::Environment;
 use ossc_spec::{MemoryUse, ProgramMemory};
 

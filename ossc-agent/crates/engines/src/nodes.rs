@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use super::arguments::Arguments;
 use super::start::Start;
 use super::table::ENGINES;
-use ossc_base::command_line::strip_command;
+use crate::command_line::strip_command;
 use ossc_config::{Environment, Nodes};
 
 /// The option of torchrun that gives the address of the first node.

@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use super::apptainer::{Apptainer, Isolation};
 use super::nodes::is_ray_start;
 use super::start::{Start, environment};
-use ossc_base::command_line::{self, Wrapper, program_name};
+use crate::command_line::{self, Wrapper, program_name};
 use ossc_config::{Environment, Preload, Subcommand};
 
 /// Programs that start an engine on this machine, and pass their environment on.
@@ -23,6 +23,14 @@ pub fn preload_of(command: &[OsString]) -> Preload {
     let words = command_line::words(command);
     let env = Environment::default();
     of(&words, Start::find(&words, Subcommand::Run, &env).as_ref(), &env)
+}
+
+/// Whether a process with these arguments starts its program without the library.
+///
+/// That is true of sudo, which removes `LD_PRELOAD` even with `-E` (sudoers(5), "Command environment").
+#[must_use]
+pub fn removes_library(command: &[OsString]) -> bool {
+    command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
 }
 
 /// Decides for the command `words`. `start` describes the known engine in the command, if there is such an engine.

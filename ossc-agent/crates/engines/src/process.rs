@@ -8,9 +8,9 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use crate::arguments::Arguments;
+use crate::command_line::program_name;
 use crate::engine::{ApiPort, Engine, HealthRoute};
 use crate::table::ENGINES;
-use ossc_base::command_line::program_name;
 
 /// Who listens on a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

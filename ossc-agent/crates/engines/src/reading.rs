@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::start::{Start, environment, with_home};
 use super::table::LLAMA_CPP;
 use super::{memory, nodes, preload};
-use ossc_base::command_line::{self, program_name};
+use crate::command_line::{self, program_name};
 use ossc_base::text::escape_control;
 use ossc_config::{CommandReading, Config, Environment, Error, Flags, NoModel, Program};
 

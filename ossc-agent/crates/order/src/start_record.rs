@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::{ModelId, PlanFileError, command_name};
-use ossc_base::command_line::split_wrappers;
 
 const FORMAT: &str = "ossc-start-1";
 
@@ -60,28 +59,17 @@ impl StartRecord {
         Some(Self::named(&format!("{} {script_or_subcommand}", program.display())))
     }
 
-    /// Creates an empty record for the shell script with this text, which the command line `words` runs.
+    /// Creates an empty record for a shell script, which the command line `words` runs. `commands` are the script's
+    /// commands without their wrappers.
     ///
     /// The record is named after the programs that the script calls, so that the same job finds its record again. The
     /// script's path would not work as the name, because job schedulers give each job's script a new path. Its whole
     /// text would not work either, because jobs differ in their arguments. The name contains only a hash of the
     /// programs, because a line of the script may contain a secret.
-    pub fn for_script(text: &str, words: &[String]) -> Self {
-        // Join the lines that a backslash continues, and skip the comments.
-        let text = text.replace("\\\n", " ");
-        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-
+    pub fn for_script(commands: &[Vec<String>], words: &[String]) -> Self {
         // `ModelId::of` is reused as the hash function. It takes pairs of a name and a size, so each program is listed
         // with a dummy size of 0.
-        let mut programs = Vec::new();
-        for command in lines.flat_map(|line| line.split([';', '&', '|'])) {
-            let command: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
-            let (_wrappers, command) = split_wrappers(&command);
-            if let Some(program) = name_of(command) {
-                programs.push((program, 0));
-            }
-        }
-
+        let programs: Vec<_> = commands.iter().filter_map(|command| Some((name_of(command)?, 0))).collect();
         let hash = ModelId::of(&programs);
         Self::named(&format!("script {} {}", hash.as_str(), subcommand(words)))
     }
@@ -137,19 +125,22 @@ fn subcommand(words: &[String]) -> &str {
 mod tests {
     use super::*;
 
+    fn words(line: &str) -> Vec<String> {
+        line.split_whitespace().map(Into::into).collect()
+    }
+
     fn record(line: &str) -> Option<StartRecord> {
-        let words: Vec<_> = line.split(' ').map(Into::into).collect();
-        StartRecord::new(split_wrappers(&words).1, |name| Some(Path::new("/bin").join(name)))
+        StartRecord::new(&words(line), |name| Some(Path::new("/bin").join(name)))
     }
 
     #[test]
     fn a_record_is_named_by_program_and_subcommand_without_other_arguments() {
         for (line, name) in [
-            ("/usr/bin/env KEY=secret /v/vllm serve org/name", Some("/v/vllm serve")),
+            ("/v/vllm serve org/name", Some("/v/vllm serve")),
             ("server --key secret", Some("/bin/server")),
             ("python3 -u -m sglang.launch_server secret", Some("/bin/python3 -m sglang.launch_server")),
-            ("timeout 30 env -u KEY python3 /a/b.py", Some("/bin/python3 b.py")),
-            ("env A=1", None),
+            ("python3 /a/b.py", Some("/bin/python3 b.py")),
+            ("", None),
         ] {
             assert_eq!(record(line).map(|record| record.command).as_deref(), name);
         }
@@ -157,10 +148,13 @@ mod tests {
 
     #[test]
     fn a_script_is_named_by_its_programs() {
-        let name = |text| StartRecord::for_script(text, &[]).command;
-        let first = name("#SBATCH -J one; a\nKEY=secret\ncd /jobs/1 && timeout 9 python3 train.py \\\n 1\n");
-        assert_eq!(first, name("KEY=other\n\ncd /jobs/2\npython3 /jobs/2/train.py 2"));
-        assert_ne!(first, name("cd /jobs/1 && python3 serve.py"));
+        let name = |lines: &[&str]| {
+            let commands: Vec<_> = lines.iter().copied().map(words).collect();
+            StartRecord::for_script(&commands, &[]).command
+        };
+        let first = name(&["cd /jobs/1", "python3 train.py 1"]);
+        assert_eq!(first, name(&["", "cd /jobs/2", "python3 /jobs/2/train.py 2"]));
+        assert_ne!(first, name(&["cd /jobs/1", "python3 serve.py"]));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Suggests a better command when `trace` would not measure what the user expects.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use nix::unistd::geteuid;
 
@@ -9,8 +8,6 @@ use crate::cli::message::{print_message, shell_words};
 use ossc_config::Environment;
 use ossc_trace::{Config, Outcome};
 
-/// Commands that let a daemon start the container. The container is then not their descendant, so a trace misses it.
-const CONTAINER_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
 /// The systemd slice (a parent cgroup) that the hint proposes for a container. Both cgroup drivers of Docker accept
 /// this name.
 const SLICE: &str = "inference.slice";
@@ -50,20 +47,7 @@ fn is_root_through_sudo() -> bool {
 
 /// The command line that traces the container of a command such as `docker run`, or `None` for any other command.
 fn line_for_container(command: &[OsString]) -> Option<String> {
-    let is_client = |word: &OsString| {
-        Path::new(word).file_name().is_some_and(|name| CONTAINER_CLIENTS.iter().any(|client| name == *client))
-    };
-
-    let client_index = command.iter().position(is_client)?;
-    // Find the position after `run` or `container run`, where the client takes its options.
-    let options_index = match &command[client_index + 1..] {
-        [run, ..] if run == "run" => client_index + 2,
-        [container, run, ..] if container == "container" && run == "run" => client_index + 3,
-        _ => return None,
-    };
-
-    let mut words = command.to_vec();
-    words.insert(options_index, format!("--cgroup-parent={SLICE}").into());
+    let words = ossc_engines::container_command_in_cgroup(command, SLICE)?;
     Some(format!(
         "sudo systemctl start {SLICE} && ossc-agent trace --cgroup /sys/fs/cgroup/{SLICE} --follow -- {}",
         shell_words(&words)

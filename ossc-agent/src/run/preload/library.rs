@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{AccessFlags, eaccess, geteuid};
 
 use crate::run::program::{self, Variables};
-use ossc_base::command_line;
 use ossc_config::{Config, Environment, Preload};
+use ossc_engines::command_line;
 use ossc_preload::LIBRARY;
 use ossc_preload::protocol::{LAZY_OPEN_VARIABLE, MODEL_DIR_VARIABLE};
 use ossc_sys::file::FileSystem;

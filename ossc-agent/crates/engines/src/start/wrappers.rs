@@ -4,7 +4,7 @@
 //! looks for the model in that user's cache. A download into any other cache would be wasted.
 //!
 //! So ossc loads the model only if it can fill the cache that the engine will read. Behind a job scheduler, for
-//! example, the cache must be on a shared file system. `ossc_base::command_line` lists the known wrappers.
+//! example, the cache must be on a shared file system. `crate::command_line` lists the known wrappers.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +13,7 @@ use nix::unistd::User;
 
 use super::Start;
 use crate::arguments::Arguments;
-use ossc_base::command_line::{self, Wrapper, program_name};
+use crate::command_line::{self, Wrapper, program_name};
 use ossc_config::{Environment, Subcommand};
 use ossc_origin::{HUGGING_FACE, MODELSCOPE};
 use ossc_sys::file::FileSystem;

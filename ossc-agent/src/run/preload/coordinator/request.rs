@@ -16,7 +16,6 @@ use nix::sys::socket::{UnixCredentials, getsockopt, sockopt::PeerCredentials};
 use nix::unistd::geteuid;
 
 use crate::run::preload::connector::read_command;
-use ossc_base::command_line::program_name;
 use ossc_config::Preload;
 use ossc_preload::protocol::tree;
 use ossc_sys::unix_socket;
@@ -111,11 +110,8 @@ impl Request {
     }
 
     /// Whether the program that the sender starts will run without the preloaded library.
-    ///
-    /// That is the case if the sender is sudo, which removes `LD_PRELOAD` even with `-E` (sudoers(5), "Command
-    /// environment").
     pub(super) fn loses_library(&self) -> bool {
-        self.command.first().is_some_and(|program| program_name(&program.to_string_lossy()) == "sudo")
+        ossc_engines::removes_library(&self.command)
     }
 
     /// Returns the answer that lets the process continue.

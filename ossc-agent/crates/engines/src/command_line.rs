@@ -2,15 +2,12 @@
 //!
 //! A *wrapper* is a command that starts another command. In `env A=1 nice vllm serve`, the wrappers are `env` and
 //! `nice`, and the program is `vllm`.
-//!
-//! The crate `config` uses this module to recognize the inference engine in the user's command. The crate `order` uses
-//! the program's name to file its record of what the program reads at startup.
 
 use std::ffi::OsString;
 
 /// Where a wrapper starts its program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wrapper {
+pub(crate) enum Wrapper {
     /// On this machine, as the same user.
     ///
     /// The list names the wrapper's options that are followed by a value, so that the value is not mistaken for the
@@ -44,8 +41,7 @@ const SHELL_SYNTAX: &str = "$`;&|<>()~*?\n";
 
 /// The name of a program, without its folder and without a version. For `vllm@latest`, as `uvx` accepts it, this is
 /// `vllm`.
-#[must_use]
-pub fn program_name(word: &str) -> &str {
+pub(crate) fn program_name(word: &str) -> &str {
     word.rsplit('/').next().and_then(|name| name.split('@').next()).unwrap_or(word)
 }
 
@@ -56,8 +52,7 @@ pub fn is_shell(word: &str) -> bool {
 }
 
 /// If `words` begins with `command`, such as `vllm serve`, returns the remaining words.
-#[must_use]
-pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [String]> {
+pub(crate) fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [String]> {
     let mut remaining = words;
     for name in command.split_whitespace() {
         let (first, rest) = remaining.split_first()?;
@@ -70,8 +65,7 @@ pub fn strip_command<'a>(words: &'a [String], command: &str) -> Option<&'a [Stri
 }
 
 /// If `words` begins with a wrapper, returns the wrapper's kind and name.
-#[must_use]
-pub fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
+pub(crate) fn wrapper(words: &[String]) -> Option<(Wrapper, &'static str)> {
     for (wrapper, names) in WRAPPERS {
         if let Some(name) = names.iter().find(|name| strip_command(words, name).is_some()) {
             return Some((*wrapper, *name));
@@ -139,6 +133,21 @@ pub fn split_wrappers(words: &[String]) -> (&[String], &[String]) {
     words.split_at(at.min(words.len()))
 }
 
+/// Returns the words of each command in a shell script, without its local wrappers. Quotes are not understood.
+#[must_use]
+pub fn commands_of_script(text: &str) -> Vec<Vec<String>> {
+    // Join the lines that a backslash continues, and skip the comments.
+    let text = text.replace("\\\n", " ");
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+
+    let without_wrappers = |command: &str| {
+        let words: Vec<_> = command.split_whitespace().map(str::to_owned).collect();
+        let (_, unwrapped) = split_wrappers(&words);
+        unwrapped.to_vec()
+    };
+    lines.flat_map(|line| line.split([';', '&', '|'])).map(without_wrappers).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -159,5 +168,17 @@ mod tests {
             let command: Vec<_> = shlex::split(line).unwrap().into_iter().map(OsString::from).collect();
             assert_eq!(split_wrappers(&words(&command)).1.join(" "), program, "{line}");
         }
+    }
+
+    #[test]
+    fn a_script_has_commands_without_comments_and_wrappers() {
+        let script = "#SBATCH -J one; a
+KEY=secret
+cd /jobs/1 && timeout 9 python3 train.py \
+ 1
+";
+        let commands = commands_of_script(script).into_iter().filter(|words| !words.is_empty());
+        let lines: Vec<_> = commands.map(|words| words.join(" ")).collect();
+        assert_eq!(lines, ["cd /jobs/1", "python3 train.py 1"]);
     }
 }
