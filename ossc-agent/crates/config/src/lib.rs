@@ -33,7 +33,6 @@ mod resolve;
 mod settings;
 mod source;
 pub mod source_url;
-mod spec_types;
 mod url_cache;
 mod url_text;
 mod values;

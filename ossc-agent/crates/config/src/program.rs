@@ -8,8 +8,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::Environment;
 use crate::gguf_url::GgufUrl;
-use crate::{Environment, spec_types};
 use ossc_spec::{ProgramMemory, Weights};
 
 /// All that the PROGRAM's command line and environment tell.
@@ -38,7 +38,6 @@ pub struct Program {
     /// name the cache, the hub and the token.
     pub env: Environment,
     /// Which of the model's weight files the program reads.
-    #[serde(with = "spec_types::WeightsForm")]
     pub weights: Weights,
     /// Whether the engine downloads without `huggingface_hub`, and so ignores the locks of that client.
     pub has_own_client: bool,
@@ -54,7 +53,6 @@ pub struct Program {
     /// What the command and its environment say about other machines that run the engine.
     pub nodes: Nodes,
     /// How the program uses memory, which decides whether the model may be kept in memory too.
-    #[serde(with = "spec_types::ProgramMemoryForm")]
     pub memory: ProgramMemory,
     /// Environment variables to set for the engine, so that it does not time out while its model is still loading.
     #[serde(skip)]

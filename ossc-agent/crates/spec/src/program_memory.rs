@@ -4,8 +4,10 @@
 //! disk. The model must leave enough memory for the program. These facts, which come from the program's command line
 //! and environment, guide that decision.
 
+use serde::{Deserialize, Serialize};
+
 /// How much host memory a program needs for a model, in addition to the model's files.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemoryUse {
     /// The weights go to a GPU with memory of its own.
     Gpu,
@@ -20,7 +22,7 @@ pub enum MemoryUse {
 }
 
 /// The facts about a program that determine where in memory its model is placed.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ProgramMemory {
     /// How much memory the program may take.
     pub usage: MemoryUse,

@@ -3,10 +3,12 @@
 //! A repository on a model hub such as Hugging Face often has the same weights in several formats. ossc downloads only
 //! the files that the program will read. The crate `hub-cache` applies the program's rule to the repository's files.
 
+use serde::{Deserialize, Serialize};
+
 /// Which weight files a program reads from a repository.
 ///
 /// The `Debug` text of a value is hashed into the names of folders in the cache of URLs, so a variant keeps its name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Weights {
     /// The program is not a known engine.
     #[default]
