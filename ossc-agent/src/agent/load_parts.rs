@@ -3,7 +3,6 @@
 //! Beside the download itself, the agent must hold readers, observe them, and answer status requests. The module
 //! `startup` creates the components for that, and hands them to the module `load` in this struct.
 
-use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use super::learn::AccessLearner;
 use super::observe::ProbeSession;
 use super::protection::ReaderProtection;
 use super::status_server::UnpackingServer;
+use ossc_hub_cache::CachedFile;
 use ossc_sys::signals::Signals;
 
 /// The parts that accompany a load whose files are visible.
@@ -27,9 +27,8 @@ pub(super) struct LoadParts {
     pub(super) probes: ProbeSession,
     /// The parts that block the readers of incomplete files. `None` if every file was complete from the start.
     pub(super) protection: Option<ReaderProtection>,
-    /// The name, size and descriptor of each file that needs no download, because the cache of a hub such as Hugging
-    /// Face already has it.
-    pub(super) downloaded: Vec<(String, u64, File)>,
+    /// The files that need no download, because a hub's cache already has them.
+    pub(super) downloaded: Vec<CachedFile>,
     /// Checks whether the files that existed before the load match the source.
     pub(super) comparison: Arc<Comparison>,
     /// The signal handlers, which are installed before the first file is visible.

@@ -3,13 +3,13 @@
 //! When the agent starts a load, some files may be complete from an earlier run. The agent [warms](ossc_warm) these
 //! files in the background. A program then finds them in memory, and does not have to wait for the disk.
 
-use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 
 use super::learn::AccessLearner;
 use ossc_base::{ByteSize, FileId, millis};
 use ossc_config::Config;
+use ossc_hub_cache::CachedFile;
 use ossc_modeldir::ModelFiles;
 use ossc_status::StatusCollector;
 use ossc_sys::io_priority::IoPriority;
@@ -36,11 +36,11 @@ impl Warmup {
     /// Starts the warming, unless it is disabled or no file is complete.
     ///
     /// Only complete files are read, because the data that the load fetches is in the page cache anyway. `others` are
-    /// complete files outside of the load, with their names and sizes.
+    /// complete files outside of the load.
     pub(super) fn start(
         config: &Config,
         model: &ModelFiles,
-        others: Vec<(String, u64, File)>,
+        others: Vec<CachedFile>,
         learner: &AccessLearner,
         status: &StatusCollector,
     ) -> Self {
@@ -59,7 +59,7 @@ impl Warmup {
         // Give the other files the ids that follow those of the load's own files.
         let ids = (0..).skip(model.files().len()).map(FileId);
         let others = others.into_iter().zip(ids);
-        sources.extend(others.map(|((name, size, file), id)| WarmupFile {
+        sources.extend(others.map(|(CachedFile { name, size, file }, id)| WarmupFile {
             id,
             size,
             name,

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::exit::Exit;
 use super::message::{print_all, print_error, print_message};
 use ossc_base::text::{printable, to_utf_8};
-use ossc_base::{BlockSize, ByteSize, Layout};
+use ossc_base::{BlockSize, ByteRange, ByteSize, Layout};
 use ossc_config::{Environment, Flags};
 use ossc_order::{AccessStep, ModelId, PlanFileError, PlanStore, RecordedRuns, Run, StartRecord};
 
@@ -348,8 +348,8 @@ fn model_table(out: &mut String, orders: &RecordedRuns, with_order: bool) -> std
     if with_order {
         for (name, runs) in &orders.commands {
             writeln!(out, "\n  order of {name}")?;
-            for (key, start, end) in merged(orders, runs) {
-                writeln!(out, "  {start:>15} .. {end:<15}  {}", printable(key))?;
+            for (key, range) in merged(orders, runs) {
+                writeln!(out, "  {:>15} .. {:<15}  {}", range.start(), range.end(), printable(key))?;
             }
         }
     }
@@ -366,8 +366,9 @@ fn model_json(orders: &RecordedRuns, with_order: bool) -> Value {
         });
         if with_order {
             let order = merged(orders, runs);
-            let order =
-                order.into_iter().map(|(key, start, end)| json!({"key": key, "start": start, "end": end}));
+            let order = order
+                .into_iter()
+                .map(|(key, range)| json!({"key": key, "start": range.start(), "end": range.end()}));
             entry["order"] = order.collect();
         }
         entry
@@ -383,8 +384,8 @@ fn model_json(orders: &RecordedRuns, with_order: bool) -> Value {
 
 /// Merges the runs of the most recently loaded version into one order.
 ///
-/// Returns the object's key, the start and the end of each range.
-fn merged<'a>(orders: &'a RecordedRuns, runs: &[Run]) -> Vec<(&'a str, u64, u64)> {
+/// Returns each range with the key of its object.
+fn merged<'a>(orders: &'a RecordedRuns, runs: &[Run]) -> Vec<(&'a str, ByteRange)> {
     // `merge` needs each file's layout, which is its division into blocks.
     let block_size = BlockSize::for_model(orders.size());
     let layouts: Option<Vec<_>> =
@@ -396,7 +397,7 @@ fn merged<'a>(orders: &'a RecordedRuns, runs: &[Run]) -> Vec<(&'a str, u64, u64)
     let plan = ossc_order::merge(&layouts.unwrap_or_default(), &runs).into_iter();
     let named = plan.filter_map(|(file, range)| {
         let (key, _) = orders.files.get(file.index())?;
-        Some((key.as_str(), range.start(), range.end()))
+        Some((key.as_str(), range))
     });
     named.collect()
 }

@@ -64,6 +64,17 @@ pub struct HubFiles {
     tree: Option<Tree>,
 }
 
+/// An open file that the cache already had.
+#[derive(Debug)]
+pub struct CachedFile {
+    /// The name of its object.
+    pub name: String,
+    /// Its size on the disk, in bytes.
+    pub size: u64,
+    /// The file, opened for reading.
+    pub file: fs::File,
+}
+
 impl HubFiles {
     /// Moves the objects that the load does not need to the listing's excluded objects.
     ///
@@ -340,11 +351,11 @@ impl HubFiles {
         loaded.add(missing.iter().chain(&self.downloaded))
     }
 
-    /// Opens the cached files. Returns them with their names and sizes.
-    pub fn open_downloaded(&self) -> Vec<(String, u64, fs::File)> {
+    /// Opens the cached files.
+    pub fn open_downloaded(&self) -> Vec<CachedFile> {
         let open = |object: &Object| {
             let file = ossc_sys::user_path::open(&paths::path(&self.cache, &self.commit, object)).ok()?;
-            Some((object.name.clone(), file.metadata().ok()?.len(), file))
+            Some(CachedFile { name: object.name.clone(), size: file.metadata().ok()?.len(), file })
         };
         self.downloaded.iter().filter_map(open).collect()
     }

@@ -38,7 +38,7 @@ mod tree;
 pub use self::blob_locks::BlobLocks;
 pub use self::contents::{Contents, copy_cached_files, link_from_other_repository};
 pub use self::error::Error;
-pub use self::files::HubFiles;
+pub use self::files::{CachedFile, HubFiles};
 pub use self::folder::may_write;
 pub use self::leftovers::remove_moved_blobs;
 pub use self::links::unlink_staged;

@@ -13,16 +13,16 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 use std::collections::HashMap;
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
-use std::{fs, io};
 
 use crate::destination::Destination;
 use crate::end::{End, Rest, Version};
 use crate::error::{Error, Result};
 use crate::setback;
 use ossc_base::error_chain;
-use ossc_hub_cache::HubFiles;
+use ossc_hub_cache::{CachedFile, HubFiles};
 use ossc_modeldir::{File, ModelFiles, PlaceholderKind};
 use ossc_preload::protocol::ColdFile;
 use ossc_spec::Policy;
@@ -92,9 +92,7 @@ impl Placement {
     }
 
     /// Opens the model's files that a hub's cache already held, and that are therefore not part of the load.
-    ///
-    /// Returns the name, the size and the open file for each.
-    pub fn open_other_files(&self) -> Vec<(String, u64, fs::File)> {
+    pub fn open_other_files(&self) -> Vec<CachedFile> {
         self.hub.iter().flat_map(HubFiles::open_downloaded).collect()
     }
 

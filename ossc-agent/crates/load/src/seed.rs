@@ -19,6 +19,7 @@ use crate::target::Target;
 use crate::version::Purpose;
 use crate::{peer_bridge, recorded};
 use ossc_base::{BlockSize, Layout, Object, total_size};
+use ossc_hub_cache::CachedFile;
 use ossc_modeldir::{Condition, FileRecord, UsageLock};
 use ossc_origin::Observers;
 use ossc_peer::{CompleteFile, Peers};
@@ -131,7 +132,7 @@ fn open_in_cache<'a>(
         spec.files.block_size.unwrap_or_else(|| BlockSize::for_model(total_size(&hub.downloaded)));
     let objects: HashMap<_, _> = hub.downloaded.iter().map(|object| (&object.name, object)).collect();
 
-    let to_complete_file = |(name, size, file): (String, u64, File)| {
+    let to_complete_file = |CachedFile { name, size, file }| {
         let object: &Object = objects.get(&name).filter(|object| object.size == size)?;
         let layout = Layout::new(size, block_size)?;
         // `blocks()` returns a file's *layout* (its division into blocks), and the checksum of each block. The recorded
