@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_ROLE, OSSC_RUN_VERSION};
 use ossc_config::{Log, ModelSettings};
 use ossc_load::SavedListing;
+use ossc_sys::unix_socket::WhenFull;
 use ossc_sys::{spawn, unix_socket};
 
 /// The hidden command of the loader. Its only argument is the process's name, for ps(1).
@@ -182,7 +183,7 @@ impl Loader {
 
         let (mut socket, loader_end) = UnixStream::pair()?;
         // A stream socket passes descriptors only with data, so a dummy byte goes along.
-        unix_socket::send(input.as_fd(), &[0], &[loader_end.as_fd()], /* wait */ true)?;
+        unix_socket::send(input.as_fd(), &[0], &[loader_end.as_fd()], WhenFull::Wait)?;
         // With this end still open here, the write would not notice the loader's death.
         drop(loader_end);
 

@@ -17,14 +17,14 @@ use std::time::Duration;
 use super::connection::Connection;
 use super::error::Error;
 use super::files::{IncompleteFiles, Withdrawal, withdraw};
-use super::protocol::{self, BLOCKING, Message, NON_BLOCKING, SOCKET};
+use super::protocol::{self, Message, SOCKET};
 use super::reachability::{Reachability, Readers};
 use super::service;
 use super::shutdown::{Shutdown, is_container_ending};
 use ossc_base::lock;
 use ossc_modeldir::Inode;
 use ossc_sys::fanotify::Group;
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// The command line argument that sets [`super::Config::awaits_service`].
 const AWAIT_SERVICE: &str = "--await-service";
@@ -162,7 +162,7 @@ impl Keeper {
         }
 
         // `hold` without any files only waits for the keeper's acknowledgement.
-        self.flush_backlog(BLOCKING).is_ok() && self.connection.hold(&[]).is_ok()
+        self.flush_backlog(WhenFull::Wait).is_ok() && self.connection.hold(&[]).is_ok()
     }
 
     /// Whether the keeper keeps running after a shutdown of this kind.
@@ -181,7 +181,7 @@ impl Keeper {
         lock(&self.backlog).push(inode);
         // If sending fails, the file stays in the backlog. The keeper treats the file as incomplete until a later flush
         // succeeds.
-        self.flush_backlog(NON_BLOCKING).ok();
+        self.flush_backlog(WhenFull::Fail).ok();
     }
 
     /// Tells the keeper that the agent is about to exit without answering its held readers. Call [`Self::confirm`]
@@ -195,11 +195,11 @@ impl Keeper {
         }
     }
 
-    /// Sends `Release` for each file in the backlog. `wait` says whether to block while the socket's buffer is full.
-    fn flush_backlog(&self, wait: bool) -> io::Result<()> {
+    /// Sends `Release` for each file in the backlog.
+    fn flush_backlog(&self, when_full: WhenFull) -> io::Result<()> {
         let mut backlog = lock(&self.backlog);
         while let Some(inode) = backlog.last() {
-            protocol::send(self.socket(), Message::Release(*inode), &[], wait)?;
+            protocol::send_release(self.socket(), *inode, when_full)?;
             backlog.pop();
         }
         Ok(())
@@ -210,7 +210,8 @@ impl Keeper {
     /// Call it before the file's first byte is removed. No acknowledgement is needed. Even if the agent dies right
     /// afterwards, the keeper reads this message before it sees that the socket is closed.
     pub fn hold(&self, file: BorrowedFd<'_>) -> Result<(), Error> {
-        let sent = self.flush_backlog(BLOCKING).and_then(|()| self.connection.send(Message::Hold, &[file]));
+        let sent =
+            self.flush_backlog(WhenFull::Wait).and_then(|()| self.connection.send(Message::Hold, &[file]));
         sent.map_err(Error::io("send a message to", &self.settings.model_dir))
     }
 
@@ -239,7 +240,7 @@ impl Keeper {
         lock(&self.backlog).extend(withdrawn_inodes);
 
         // Files that cannot be sent now stay in the backlog for a later flush.
-        self.flush_backlog(NON_BLOCKING).ok();
+        self.flush_backlog(WhenFull::Fail).ok();
     }
 
     /// Tells the keeper that the agent is about to exit, and that no other agent is expected. Call [`Self::confirm`]
@@ -274,7 +275,7 @@ impl Keeper {
     }
 
     fn send_after_backlog(&self, message: Message) -> io::Result<()> {
-        self.flush_backlog(BLOCKING)?;
+        self.flush_backlog(WhenFull::Wait)?;
         self.connection.send(message, &[])
     }
 

@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::protocol::{self, BLOCKING, Message, RESPONSE_TIMEOUT, Received};
+use super::protocol::{self, Message, RESPONSE_TIMEOUT, Received};
 use ossc_sys::{privileges, unix_socket};
 
 /// The path of this program. It stays valid even if another version has replaced the program's file.
@@ -81,7 +81,7 @@ impl Connection {
     }
 
     pub(super) fn send(&self, message: Message, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-        protocol::send(self.socket.as_fd(), message, fds, BLOCKING)
+        protocol::send(self.socket.as_fd(), message, fds)
     }
 }
 

@@ -32,7 +32,7 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use ossc_modeldir::{ControlSocket, Inode};
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// Socket through which an agent reaches the keeper of a model directory.
 pub(super) const SOCKET: ControlSocket = ControlSocket::KEEPER;
@@ -49,10 +49,6 @@ const MAGIC_BASE: u64 = 0x6f73_7363_6b65_6570;
 const MAX_VERSION: u64 = 0xff;
 /// Length of a message in bytes: the magic number, the kind of the message, and two arguments.
 const LENGTH: usize = 4 * size_of::<u64>();
-
-/// Values for the argument `wait` of [`send`]: whether to block while the socket's buffer is full.
-pub(super) const BLOCKING: bool = true;
-pub(super) const NON_BLOCKING: bool = false;
 
 /// One message, without its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,14 +159,18 @@ pub(super) enum Received {
     Closed,
 }
 
-/// Sends one message. `wait` says whether to block while the socket's buffer is full.
+/// Sends one message, and blocks while the socket's buffer is full.
 pub(super) fn send(
     socket: BorrowedFd<'_>,
     message: Message,
     descriptors: &[BorrowedFd<'_>],
-    wait: bool,
 ) -> io::Result<()> {
-    unix_socket::send(socket, &message.encode(), descriptors, wait)
+    unix_socket::send(socket, &message.encode(), descriptors, WhenFull::Wait)
+}
+
+/// Sends [`Message::Release`], the only message that can be put off.
+pub(super) fn send_release(socket: BorrowedFd<'_>, inode: Inode, when_full: WhenFull) -> io::Result<()> {
+    unix_socket::send(socket, &Message::Release(inode).encode(), &[], when_full)
 }
 
 /// Sends any number of descriptors, in as many messages as they need.
@@ -180,7 +180,7 @@ pub(super) fn send_all(
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     for chunk in descriptors.chunks(unix_socket::MAX_DESCRIPTORS) {
-        send(socket, message, chunk, BLOCKING)?;
+        send(socket, message, chunk)?;
     }
     Ok(())
 }
@@ -215,7 +215,7 @@ fn version_of(first: Option<&[u8; size_of::<u64>()]>) -> Option<u64> {
 
 /// Sends the keeper's answer to its agent. A failure is only logged.
 pub(super) fn answer(socket: BorrowedFd<'_>, message: Message, fds: &[BorrowedFd<'_>]) {
-    if let Err(error) = send(socket, message, fds, BLOCKING) {
+    if let Err(error) = send(socket, message, fds) {
         tracing::warn!(
             event = "keeper_answer_failed",
             %error,

@@ -33,7 +33,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::Pid;
 
 use super::connection::{Connection, spawn_keeper};
-use super::protocol::{self, BLOCKING, Message, Received, VERSION};
+use super::protocol::{self, Message, Received, VERSION};
 use super::shutdown::{OWN_NAME, STOPPING_NAME, is_container_ending};
 use super::supervisor::{end_keepers, reap};
 use ossc_modeldir::unauthorized_uid;
@@ -281,7 +281,7 @@ fn introduce(socket: &OwnedFd, model_dir: &Path, path_in_agent: Option<&Path>) -
     }
     fds.push(directory.as_fd());
 
-    protocol::send(socket.as_fd(), Message::ModelDir, &fds, BLOCKING)?;
+    protocol::send(socket.as_fd(), Message::ModelDir, &fds)?;
     protocol::receive(socket.as_fd())
 }
 

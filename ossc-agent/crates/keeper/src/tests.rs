@@ -23,7 +23,7 @@ use super::{
 use ossc_base::ByteRange;
 use ossc_modeldir::{ConnectOutcome, Inode, STATE_DIR};
 use ossc_sys::fanotify::{EventBuffer, Group, Mark};
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// A deadline that no test reaches.
 const LONG: Duration = Duration::from_secs(1000);
@@ -184,7 +184,7 @@ fn a_file_that_stays_open_is_truncated_at_the_last_stop() {
     let fixture = KeeperFixture::new(LONG);
     let mut open = File::open(fixture.dir.path().join("model")).unwrap();
     let KeeperFixture { dir: _dir, file, group, keeper, agent, .. } = fixture;
-    protocol::send(agent.socket(), Message::Goodbye { last: true }, &[], true).unwrap();
+    protocol::send(agent.socket(), Message::Goodbye { last: true }, &[]).unwrap();
     keeper.join().unwrap();
     assert_eq!(file.metadata().unwrap().len(), 0);
     // Nothing holds readers any more.
@@ -216,7 +216,7 @@ fn agent_reports_version_mismatch_of_keeper() {
         let listener = SOCKET.listen(dir.path()).unwrap();
         let keeper = thread::spawn(move || {
             let agent = unix_socket::accept(listener.as_fd()).unwrap();
-            unix_socket::send(agent.as_fd(), &message(other, 8), &[], true).unwrap();
+            unix_socket::send(agent.as_fd(), &message(other, 8), &[], WhenFull::Wait).unwrap();
             // The agent closes the connection without a message, and so changes nothing.
             assert_eq!(unix_socket::receive(agent.as_fd(), &mut [0; 64]).unwrap().0, 0);
         });
@@ -233,7 +233,7 @@ fn keeper_survives_agents_of_other_versions() {
     let fixture = KeeperFixture::new(LONG);
     fixture.record.insert(7000, 11, PendingRead::File(fixture.inode, ByteRange::new(0, 4)));
     // The keeper ignores a kind of message that only later agents have.
-    unix_socket::send(fixture.agent.socket(), &message(3, 1), &[], true).unwrap();
+    unix_socket::send(fixture.agent.socket(), &message(3, 1), &[], WhenFull::Wait).unwrap();
     let (dir, keeper) = kill_agent(fixture);
     for other in OTHER_VERSIONS {
         let successor = loop {
@@ -245,7 +245,7 @@ fn keeper_survives_agents_of_other_versions() {
                 break successor;
             }
         };
-        unix_socket::send(successor.as_fd(), &message(other, 6), &[], true).unwrap();
+        unix_socket::send(successor.as_fd(), &message(other, 6), &[], WhenFull::Wait).unwrap();
     }
     let Inherited { socket, group, record, files, pending, .. } = loop {
         // Refused while another agent is connected.
@@ -317,7 +317,7 @@ fn an_agent_without_a_keeper_truncates_files_that_stay_open() {
     let mut open = File::open(dir.path().join("model")).unwrap();
     // The keeper exits, as it has no files.
     agent.release(inode);
-    protocol::send(agent.socket(), Message::Goodbye { last: false }, &[], true).unwrap();
+    protocol::send(agent.socket(), Message::Goodbye { last: false }, &[]).unwrap();
     keeper.join().unwrap();
     agent.shutdown(&[file.as_fd()]);
     drop((group, record));

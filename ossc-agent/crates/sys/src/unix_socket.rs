@@ -30,6 +30,15 @@ pub const MAX_DESCRIPTORS: usize = 250;
 /// each is accepted soon.
 const BACKLOG: i32 = 64;
 
+/// What [`send`] does if the queue of the other end is full.
+#[derive(Debug, Clone, Copy)]
+pub enum WhenFull {
+    /// It blocks until there is room.
+    Wait,
+    /// It returns `WouldBlock`.
+    Fail,
+}
+
 /// Creates two connected sockets.
 pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?)
@@ -76,20 +85,21 @@ pub fn set_timeout(socket: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> 
 }
 
 /// Sends one message with duplicates of up to [`MAX_DESCRIPTORS`] descriptors.
-///
-/// `wait` says what happens when the queue of the other end is full: the call blocks, or else it returns `WouldBlock`.
 pub fn send(
     socket: BorrowedFd<'_>,
     bytes: &[u8],
     descriptors: &[BorrowedFd<'_>],
-    wait: bool,
+    when_full: WhenFull,
 ) -> io::Result<()> {
     let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&numbers)];
     // Send no control message if there are no descriptors.
     let control = if numbers.is_empty() { &rights[..0] } else { &rights[..] };
 
-    let flags = if wait { MsgFlags::MSG_NOSIGNAL } else { MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT };
+    let flags = match when_full {
+        WhenFull::Wait => MsgFlags::MSG_NOSIGNAL,
+        WhenFull::Fail => MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT,
+    };
     let parts = [IoSlice::new(bytes)];
     uninterrupted(|| sendmsg::<()>(socket.as_raw_fd(), &parts, control, flags, None))?;
     Ok(())
@@ -173,8 +183,8 @@ mod tests {
         let mut files: Vec<_> = (0..MAX_DESCRIPTORS).map(|_| tempfile::tempfile().unwrap()).collect();
         files[1].write_all(b"right").unwrap();
         let given: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        send(one.as_fd(), b"take", &given, true).unwrap();
-        send(one.as_fd(), b"end", &[], false).unwrap();
+        send(one.as_fd(), b"take", &given, WhenFull::Wait).unwrap();
+        send(one.as_fd(), b"end", &[], WhenFull::Fail).unwrap();
         drop(one);
         let mut bytes = [0; 16];
         let (length, mut taken) = receive(other.as_fd(), &mut bytes).unwrap();

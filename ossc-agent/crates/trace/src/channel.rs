@@ -19,7 +19,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use super::config::Config;
 use super::error::Class;
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// Maximum length of a message. The longest message contains the program's arguments, which take at most 6 MiB
 /// (execve(2)). JSON needs up to 4 bytes for each byte of an argument.
@@ -128,8 +128,7 @@ fn write_message(
     let json = serde_json::to_vec(message)?;
     let length = u32::try_from(json.len()).map_err(|_| ErrorKind::InvalidInput)?;
 
-    let wait_if_full = true;
-    unix_socket::send(socket.as_fd(), &length.to_ne_bytes(), descriptors, wait_if_full)?;
+    unix_socket::send(socket.as_fd(), &length.to_ne_bytes(), descriptors, WhenFull::Wait)?;
     socket.write_all(&json)
 }
 

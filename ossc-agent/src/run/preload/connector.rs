@@ -23,7 +23,7 @@ use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_VERSION};
 use ossc_base::error_chain;
 use ossc_config::{Config, Environment, Error, Flags, Log, Subcommand};
 use ossc_preload::protocol::{AGENTS, LAZY_OPEN_VARIABLE, PROGRAM_VARIABLE, attached, tree};
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// Where the Connector's package has its library.
 pub(crate) const LIBRARY_PATH: &str = "/usr/local/lib/libossc_preload.so";
@@ -172,9 +172,8 @@ pub(super) fn without_library() -> io::Result<Command> {
 ///
 /// Normally the program inherits this descriptor from `run`, but here the program is already running.
 pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
-    let may_block = true;
     // Standard output is the socket to the coordinator. `NOT_YET` says that further messages follow.
-    unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], may_block)
+    unix_socket::send(io::stdout().as_fd(), &[attached::NOT_YET], &[descriptor.as_fd()], WhenFull::Wait)
 }
 
 /// Tells the coordinator that the program may continue.
@@ -184,6 +183,5 @@ pub(in crate::run) fn pass_to_program(descriptor: impl AsFd) -> io::Result<()> {
 pub(crate) fn release_program(variables: &Variables) -> io::Result<()> {
     let is_lazy = variables.iter().any(|(name, _)| *name == LAZY_OPEN_VARIABLE);
     let answer = if is_lazy { attached::READY_FOR_LAZY_OPEN } else { attached::READY };
-    let may_block = true;
-    unix_socket::send(io::stdout().as_fd(), &[answer], &[], may_block)
+    unix_socket::send(io::stdout().as_fd(), &[answer], &[], WhenFull::Wait)
 }

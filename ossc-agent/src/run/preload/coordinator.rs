@@ -34,6 +34,7 @@ use crate::run::caller::Caller;
 use crate::run::program;
 use ossc_config::Environment;
 use ossc_preload::protocol::{PROGRAM_VARIABLE, tree};
+use ossc_sys::unix_socket::WhenFull;
 use ossc_sys::{procfs, standard_error, unix_socket};
 
 /// How often to poll the processes of the tree, in milliseconds.
@@ -84,8 +85,7 @@ fn refuse_library(connection: BorrowedFd<'_>) {
     )
     .ok();
 
-    let may_block = false;
-    unix_socket::send(connection, &[STATUS], &[], may_block).ok();
+    unix_socket::send(connection, &[STATUS], &[], WhenFull::Fail).ok();
 }
 
 struct Coordinator {
@@ -217,9 +217,8 @@ impl Coordinator {
         };
         // A process that opens weights also receives a lock, which prevents an update of the model.
         let descriptors: Vec<_> = lock.iter().map(AsFd::as_fd).collect();
-        let may_block = false;
         // A failure is ignored, because the process may have exited meanwhile.
-        unix_socket::send(connection.as_fd(), &[reply], &descriptors, may_block).ok();
+        unix_socket::send(connection.as_fd(), &[reply], &descriptors, WhenFull::Fail).ok();
 
         self.members.push(connection);
         Ok(next)

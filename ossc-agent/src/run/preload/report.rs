@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::run::program::Lifeline;
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// Whether the program can start.
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ impl Report {
         let text = serde_json::to_vec(self).unwrap_or_default();
 
         // Both calls fail after an earlier report, or if the launcher was killed.
-        unix_socket::send(launcher, &text, &[], /* wait */ true).ok();
+        unix_socket::send(launcher, &text, &[], WhenFull::Wait).ok();
         unix_socket::shut_down_writing(launcher).ok();
     }
 }

@@ -31,7 +31,7 @@ use ossc_modeldir::{ConnectOutcome, ControlSocket, File, ModelFiles};
 use ossc_preload::protocol::{
     BYTES_REQUEST, ColdFile, FAILED, JOIN_REQUEST, NO_BYTES, PART_IN_MEMORY, READY, WHOLE_IN_MEMORY,
 };
-use ossc_sys::unix_socket;
+use ossc_sys::unix_socket::{self, WhenFull};
 
 /// The number of bytes at the start of a file that a program may read before the whole file is verified. It covers
 /// GGUF headers, which take up to about 15 MB.
@@ -91,17 +91,15 @@ pub(super) fn serves(model_dir: &Path, identity: &Identity) -> bool {
     let request = [&identity[..], &[JOIN_REQUEST]].concat();
     let mut answer = [FAILED];
 
-    let may_block = true;
     let exchanged = unix_socket::set_timeout(socket, TIMEOUT)
-        .and_then(|()| unix_socket::send(socket, &request, &[], may_block))
+        .and_then(|()| unix_socket::send(socket, &request, &[], WhenFull::Wait))
         .and_then(|()| unix_socket::receive(socket, &mut answer));
     exchanged.is_ok() && answer == [READY]
 }
 
 fn reply(socket: &OwnedFd, answer: u8) {
-    let may_block = false;
     // The program may have exited.
-    unix_socket::send(socket.as_fd(), &[answer], &[], may_block).ok();
+    unix_socket::send(socket.as_fd(), &[answer], &[], WhenFull::Fail).ok();
 }
 
 /// Answers that this range has arrived, or the whole file if there is no range.
@@ -131,9 +129,8 @@ fn reply_with_bytes(socket: &OwnedFd, file: &File, range: Option<ByteRange>) -> 
         _ => return false,
     };
 
-    let may_block = false;
     // The program may have exited.
-    unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], may_block).ok();
+    unix_socket::send(socket.as_fd(), &[answer], &[opened.as_fd()], WhenFull::Fail).ok();
     true
 }
 

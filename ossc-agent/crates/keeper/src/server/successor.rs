@@ -6,7 +6,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use super::{AgentState, KeeperProcess, Phase};
-use crate::protocol::{self, BLOCKING, Message, RESPONSE_TIMEOUT, Received, SOCKET};
+use crate::protocol::{self, Message, RESPONSE_TIMEOUT, Received, SOCKET};
 use ossc_modeldir::unauthorized_uid;
 use ossc_sys::unix_socket;
 
@@ -86,9 +86,9 @@ impl KeeperProcess {
     /// Sends a successor the list of held readers, the incomplete files and the group.
     fn send_inherited(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         unix_socket::set_timeout(socket, RESPONSE_TIMEOUT)?;
-        protocol::send(socket, Message::Record, &[self.record.as_fd()], BLOCKING)?;
+        protocol::send(socket, Message::Record, &[self.record.as_fd()])?;
         protocol::send_all(socket, Message::Files, &self.files.descriptors())?;
-        protocol::send(socket, Message::Group, &[self.group.as_fd()], BLOCKING)
+        protocol::send(socket, Message::Group, &[self.group.as_fd()])
     }
 
     /// Reads the successor's answer. With `Adopt`, the successor becomes this keeper's agent.
