@@ -219,12 +219,11 @@ impl FileChecksums {
         Self { polynomial, layout, block_crcs: blocks, file_crc64, digest }
     }
 
-    /// Builds a ready file that describes these checksums as a complete download of `object`.
+    /// Builds a ready file that describes these checksums as a complete, unverified download of `object`.
     fn to_record(
         &self,
         name: &ObjectPath,
         object: Object,
-        verified: bool,
         stat: &FileStat,
         cache_epoch: &str,
     ) -> ReadyRecord {
@@ -237,7 +236,7 @@ impl FileChecksums {
         };
 
         // This process has only read the file, so it cannot know whether the bytes are synced to the disk.
-        let completion = Completion { modified: stat.modified.into(), verified, durable: false };
+        let completion = Completion { modified: stat.modified.into(), verified: false, durable: false };
         ReadyRecord {
             object,
             loaded_from: LoadedFrom::default(),
@@ -415,7 +414,9 @@ impl UnidentifiedFile {
                     let digest = object.digest.clone().or_else(|| same_version?.object.digest.clone());
                     let verified = matches_digest || same_version.is_some_and(ReadyRecord::is_verified);
                     let object = Object { digest, ..object.clone() };
-                    let mut record = sums.to_record(&self.name, object, verified, &entry.stat, cache_epoch);
+                    let mut record = sums.to_record(&self.name, object, &entry.stat, cache_epoch);
+                    record.completion =
+                        record.completion.map(|completion| Completion { verified, ..completion });
                     // Keep the earlier finding that the source's ETags only look like MD5 digests.
                     record.ignores_md5 = same_version.is_some_and(|record| record.ignores_md5);
                     record.is_adopted = self.is_adopted(|record| has_recorded_bytes(&record));
@@ -654,8 +655,7 @@ impl FileToRead<'_> {
             digest: progress.digest.clone(),
             ..unnamed_object(self.name, self.stat, self.polynomial)
         };
-        let verified = false;
-        let whole = self.checksums(progress).to_record(self.name, object, verified, self.stat, cache_epoch);
+        let whole = self.checksums(progress).to_record(self.name, object, self.stat, cache_epoch);
         if progress.missing == 0 {
             return whole;
         }

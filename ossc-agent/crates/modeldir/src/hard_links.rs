@@ -15,7 +15,7 @@ use super::error::Result;
 use super::model_dir::ModelDir;
 use super::recover::is_same_version;
 use super::rollback::Rollback;
-use super::state_dir::{self, StateDir};
+use super::state_dir::{self, Flush, StateDir};
 use ossc_base::{Object, total_size};
 
 /// Fills an empty model directory with hard links to matching files in the directories `others`.
@@ -54,12 +54,7 @@ pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]
             let linked = fs::hard_link(other.path_of(name), model.path_of(name));
             if linked.is_ok() {
                 folders.disarm();
-                state.write_record_as(
-                    &name.hash(),
-                    record,
-                    /* sync */ false,
-                    /* is_last */ true,
-                )?;
+                state.write_record_as(&name.hash(), record, Flush::Later)?;
                 missing.remove(name.as_str());
             }
         }
@@ -94,7 +89,7 @@ pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> R
             continue;
         }
         folders.disarm();
-        state.write_record_as(&name.hash(), record, /* sync */ false, /* is_last */ true)?;
+        state.write_record_as(&name.hash(), record, Flush::Later)?;
     }
     Ok(())
 }

@@ -34,7 +34,7 @@ use super::reuse::LocalFiles;
 use super::rollback::Rollback;
 use super::scope::{Relations, mark_incomplete};
 use super::start_options::{DirectoryRole, Gating, StartOptions};
-use super::state_dir::{self, Records, StateDir};
+use super::state_dir::{self, Flush, Records, StateDir};
 use super::{model_link, placeholder, previous_version, reclaim};
 use ossc_base::{BlockSize, Object};
 use ossc_sys::file;
@@ -132,7 +132,7 @@ pub(super) fn open(
     for record in damaged_models {
         // Mark the other models that lose a file to this start as incomplete. Skip a file that is gone.
         if start.directories.model.identity_of(&record.name).is_some() {
-            start.directories.state.write_record(&record, /* sync */ true)?;
+            start.directories.state.write_record(&record, Flush::Now)?;
         }
     }
 

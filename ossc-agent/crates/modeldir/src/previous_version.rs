@@ -29,7 +29,7 @@ use super::placeholder;
 use super::ready_file::{Identity, ReadyRecord};
 use super::rename::Directories;
 use super::rollback::Rollback;
-use super::state_dir::{self, Records};
+use super::state_dir::{self, Flush, Records};
 use ossc_formats::FileRole;
 use ossc_sys::{file, procfs};
 
@@ -152,8 +152,7 @@ pub(super) fn prepare(
             // Sync the list, so that it is on the disk before any ready file of the update. If the write fails,
             // continue without the list. The likely cause is a full disk, which the start later either reports or
             // resolves by removing the old version.
-            let sync = true;
-            let written = state.write_note(PREVIOUS, &bytes, sync);
+            let written = state.write_note(PREVIOUS, &bytes, Flush::Now);
             if written.is_err() {
                 state.remove_ready(PREVIOUS)?;
             }
@@ -256,7 +255,7 @@ fn restore(directories: &Directories) -> Result<bool> {
             if let Some(record) = records.earlier.get(&hash)
                 && !records.by_hash.contains_key(&hash)
             {
-                state.write_record(record, /* sync */ false)?;
+                state.write_record(record, Flush::Later)?;
             }
 
             // `restorable_version` has found each backup, so the empty default name is not expected here.
@@ -323,7 +322,7 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
             (None, _) => state.remove_record(hash)?,
             // The update replaced this file, and the earlier file is visible again.
             (Some(visible), Some(earlier)) if visible != record.identity => {
-                state.write_record(earlier, /* sync */ false)?;
+                state.write_record(earlier, Flush::Later)?;
                 state.remove_temporaries(hash)?;
             }
             // The update kept this file, and may have recorded another key and URL for it. Restore the earlier key
@@ -331,7 +330,7 @@ fn discard_hidden(Directories { model, state }: &Directories) -> Result<()> {
             (_, Some(earlier)) if earlier.identity == record.identity => {
                 let mut record = ReadyRecord { loaded_from: earlier.loaded_from.clone(), ..record.clone() };
                 record.object.key.clone_from(&earlier.object.key);
-                state.write_record(&record, /* sync */ false)?;
+                state.write_record(&record, Flush::Later)?;
             }
             _ => continue,
         }
@@ -428,7 +427,7 @@ impl ModelFiles {
 
         let pids = living_readers(&self.directories.model).into_iter().chain(pids.iter().copied());
         let lines = Vec::from_iter(pids.filter_map(process_line).collect::<HashSet<_>>());
-        self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), /* sync */ false)
+        self.directories.state.write_note(READERS, lines.join("\n").as_bytes(), Flush::Later)
     }
 }
 

@@ -95,6 +95,22 @@ pub(super) struct Records {
     pub(super) damaged: Vec<(PathBuf, String)>,
 }
 
+/// When a ready file or a note reaches the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Flush {
+    /// Before the write returns, so that it survives a power loss.
+    Now,
+    /// When the kernel chooses, or with a later sync.
+    Later,
+}
+
+/// How a temporary file takes the place of a ready file. [`StateDir::write_record`] explains the choice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rename {
+    Plain,
+    Exchange,
+}
+
 impl StateDir {
     /// Opens and locks the state directory of a model directory. Creates the state directory if it does not exist.
     ///
@@ -206,14 +222,14 @@ impl StateDir {
         for (hash, record) in &records.earlier {
             let is_visible = || model.identity_of(&record.name) == Some(record.identity);
             if !records.by_hash.contains_key(hash) && is_visible() {
-                self.write_record(record, /* sync */ true)?;
+                self.write_record(record, Flush::Now)?;
                 records.by_hash.insert(hash.clone(), record.clone());
             }
         }
         Ok(records)
     }
 
-    /// Replaces the ready file of one object. With `sync`, the new ready file survives a power loss.
+    /// Replaces the ready file of one object.
     ///
     /// The new contents are first written to a temporary file. If more writes will follow, the temporary file and the
     /// old ready file then exchange their names, so the next write reuses the old file as its temporary file. Only
@@ -223,10 +239,12 @@ impl StateDir {
     /// once, with the directory locked (`ext4_alloc_da_blocks` in `ext4_rename`). It also frees the blocks of the old
     /// file. On a disk that a load keeps busy, each of these steps takes seconds, and no other ready file can be
     /// written during that time.
-    pub(super) fn write_record(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
+    pub(super) fn write_record(&self, record: &ReadyRecord, flush: Flush) -> Result<()> {
         // No write follows once the ready file says that the data file is complete and synced.
-        let is_last = sync || record.completion.is_some_and(|completion| completion.durable);
-        self.write_record_as(&record.name.hash(), record, sync, is_last)
+        let is_last = flush == Flush::Now || record.completion.is_some_and(|completion| completion.durable);
+        let file_name = record.name.hash();
+        let rename = if is_last { Rename::Plain } else { Rename::Exchange };
+        self.write_ready(&file_name, &self.encode(&file_name, record)?, flush, rename)
     }
 
     /// Records that a data file was synced. The previous contents of its ready file must already be synced, too.
@@ -253,18 +271,13 @@ impl StateDir {
         // If the overwrite was not possible or failed, replace the file instead. That write reports its own errors.
         match overwrite() {
             Ok(true) => Ok(()),
-            _ => self.write_record_as(&hash, record, /* sync */ false, /* is_last */ true),
+            _ => self.write_record_as(&hash, record, Flush::Later),
         }
     }
 
     /// Writes the ready file of a complete version that a newer version is about to replace.
     pub(super) fn write_earlier(&self, record: &ReadyRecord) -> Result<()> {
-        self.write_record_as(
-            &earlier_name(&record.name.hash()),
-            record,
-            /* sync */ false,
-            /* is_last */ true,
-        )
+        self.write_record_as(&earlier_name(&record.name.hash()), record, Flush::Later)
     }
 
     /// Renames the current ready file of a name, if there is one, so that it describes the earlier version.
@@ -277,40 +290,29 @@ impl StateDir {
 
     /// Stores the checksums that were computed by reading a file, so that no later load has to read that file again.
     pub(super) fn write_compared(&self, record: &ReadyRecord) -> Result<()> {
-        self.write_record_as(
-            &format!("{}{COMPARED_SUFFIX}", record.name.hash()),
-            record,
-            /* sync */ false,
-            /* is_last */ true,
-        )
+        self.write_record_as(&format!("{}{COMPARED_SUFFIX}", record.name.hash()), record, Flush::Later)
     }
 
-    /// Writes a ready file under any name.
-    ///
-    /// `is_last` means that no further write is expected, so that a plain rename is used. See [`Self::write_record`].
-    pub(super) fn write_record_as(
-        &self,
-        file_name: &str,
-        record: &ReadyRecord,
-        sync: bool,
-        is_last: bool,
-    ) -> Result<()> {
-        let bytes = record.encode().context("write ready file", &self.ready_path(file_name))?;
-        self.write_ready(file_name, &bytes, sync, is_last)
+    /// Writes a ready file under any name, if no further write is expected. See [`Self::write_record`].
+    pub(super) fn write_record_as(&self, file_name: &str, record: &ReadyRecord, flush: Flush) -> Result<()> {
+        self.write_ready(file_name, &self.encode(file_name, record)?, flush, Rename::Plain)
     }
 
-    /// Stores a note, which is a small file of any format, among the ready files. With `sync`, it survives a power
-    /// loss.
+    fn encode(&self, file_name: &str, record: &ReadyRecord) -> Result<Vec<u8>> {
+        record.encode().context("write ready file", &self.ready_path(file_name))
+    }
+
+    /// Stores a note, which is a small file of any format, among the ready files.
     ///
     /// The note's name must end in [`EARLIER_SUFFIX`] or in [`LAYER_SUFFIX`]. Under any other name, the note would be
     /// reported as a damaged ready file.
-    pub(super) fn write_note(&self, name: &str, bytes: &[u8], sync: bool) -> Result<()> {
-        let written = self.write_ready(name, bytes, sync, /* is_last */ true);
+    pub(super) fn write_note(&self, name: &str, bytes: &[u8], flush: Flush) -> Result<()> {
+        let written = self.write_ready(name, bytes, flush, Rename::Plain);
         self.remove_temporaries(name).and(written)
     }
 
-    /// Replaces a file in `ready/` atomically. `write_record` explains `sync` and `is_last`.
-    fn write_ready(&self, file_name: &str, bytes: &[u8], sync: bool, is_last: bool) -> Result<()> {
+    /// Replaces a file in `ready/` atomically.
+    fn write_ready(&self, file_name: &str, bytes: &[u8], flush: Flush, rename: Rename) -> Result<()> {
         let attempt = || -> io::Result<()> {
             // On a shared file system, another node may write the same ready file at the same time. `data_suffix`
             // differs between nodes, so each node uses a temporary file of its own.
@@ -322,18 +324,20 @@ impl StateDir {
             out.write_all(bytes)?;
             // The temporary file may be a reused older ready file, so cut off whatever is left of its contents.
             out.set_len(bytes.len() as u64)?;
-            if sync {
+            if flush == Flush::Now {
                 out.sync_data()?;
             }
 
-            let rename = |flags| renameat2(&*self.ready, temporary.as_str(), &*self.ready, file_name, flags);
+            let rename_with =
+                |flags| renameat2(&*self.ready, temporary.as_str(), &*self.ready, file_name, flags);
             // The exchange fails if there is no old file, or if the file system cannot exchange names. Use a plain
             // rename then.
-            let was_exchanged = if is_last { false } else { rename(RenameFlags::RENAME_EXCHANGE).is_ok() };
+            let was_exchanged =
+                rename == Rename::Exchange && rename_with(RenameFlags::RENAME_EXCHANGE).is_ok();
             if !was_exchanged {
-                rename(RenameFlags::empty())?;
+                rename_with(RenameFlags::empty())?;
             }
-            if sync { self.ready.sync_all() } else { Ok(()) }
+            if flush == Flush::Now { self.ready.sync_all() } else { Ok(()) }
         };
         attempt().context("write ready file", &self.ready_path(file_name))
     }

@@ -32,7 +32,7 @@ use super::reclaim;
 use super::rename::Directories;
 use super::rollback::Rollback;
 use super::start_options::Gating;
-use super::state_dir::{self, DATA_MODE, LAYER_SUFFIX, StateDir, UNPACKED_SUFFIX};
+use super::state_dir::{self, DATA_MODE, Flush, LAYER_SUFFIX, StateDir, UNPACKED_SUFFIX};
 use ossc_base::{
     BlockSize, ByteSize, ETag, FileId, Layout, Object, Polynomial, lock, total_size, version_of,
 };
@@ -211,14 +211,14 @@ impl UnpackedFiles {
             let to = Part::Verified.name(&file.etag, &self.cache_epoch);
             state.rename_data(&from, &to)?;
         }
-        state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, /* sync */ false)
+        state.write_note(&format!("{id}{LAYER_SUFFIX}"), index, Flush::Later)
     }
 
     /// Records that `objects` were unpacked from layers with the version `version`. [`listed_version`] reads this
     /// record.
     pub fn record_version(&self, objects: &[Object], version: &str) -> Result<()> {
         let name = format!("{}{LAYER_SUFFIX}", version_of(objects));
-        self.directories.state.write_note(&name, version.as_bytes(), /* sync */ true)
+        self.directories.state.write_note(&name, version.as_bytes(), Flush::Now)
     }
 }
 

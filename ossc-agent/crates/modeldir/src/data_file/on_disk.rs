@@ -30,6 +30,7 @@ use crate::model_dir::Entry;
 use crate::ready_file::{Completion, Identity, ReadyRecord};
 use crate::rename::VisibleFile;
 use crate::rollback::Rollback;
+use crate::state_dir::Flush;
 use ossc_base::{BlockIndex, ByteRange, Object, SourceId, ignore_poison, lock};
 use ossc_sys::{file, lease};
 
@@ -79,7 +80,7 @@ impl File {
             // Empty the journal. The kernel reports a loss only once, so the next run would not learn of the loss, and
             // would trust the journal's entries for the lost blocks.
             self.truncate_journal()?;
-            return self.write_record(&self.lock(), /* sync */ false);
+            return self.write_record(&self.lock(), Flush::Later);
         }
 
         for (block, crc) in record.ready_blocks() {
@@ -108,16 +109,9 @@ impl File {
             && current.loaded_from == record.loaded_from
             && current.completion == record.completion
             && !record.is_unlisted;
-        // With `is_last`, the ready file is replaced by a plain rename. On ext4, a power loss after such a rename
+        // The ready file is replaced by a plain rename. On ext4, a power loss after such a rename
         // cannot leave the file half written. If the write fails, the next `persist` retries it and reports the error.
-        let save = || {
-            self.directories.state.write_record_as(
-                &self.name.hash(),
-                &current,
-                /* sync */ false,
-                /* is_last */ true,
-            )
-        };
+        let save = || self.directories.state.write_record_as(&self.name.hash(), &current, Flush::Later);
         if is_up_to_date {
             self.record.set_dirty(false);
         } else {
@@ -303,7 +297,7 @@ impl File {
 
         let record = self.to_record(disk.completion);
         drop(disk);
-        self.write_ready_file(&record, /* sync */ false)
+        self.write_ready_file(&record, Flush::Later)
     }
 
     /// Like [`Self::flush_record`], for a file that has just become complete.
@@ -366,7 +360,7 @@ impl File {
         if was_up_to_date && synced {
             state.write_synced_record(&record)?;
         } else {
-            state.write_record(&record, /* sync */ !synced)?;
+            state.write_record(&record, if synced { Flush::Later } else { Flush::Now })?;
         }
         self.record.set_dirty(false);
         Ok(())
@@ -433,7 +427,7 @@ impl File {
 
     /// Writes the ready file. A failure is logged, and the next `persist` retries.
     pub(super) fn try_write_record(&self, disk: &DiskState) {
-        if let Err(error) = self.write_record(disk, /* sync */ false) {
+        if let Err(error) = self.write_record(disk, Flush::Later) {
             tracing::warn!(
                 event = "progress_save_failed",
                 error = ossc_base::error_chain(&error),
@@ -443,17 +437,17 @@ impl File {
     }
 
     /// Writes the ready file if it is out of date. The caller's lock prevents changes during the write.
-    pub(super) fn write_record(&self, disk: &DiskState, sync: bool) -> Result<()> {
+    pub(super) fn write_record(&self, disk: &DiskState, flush: Flush) -> Result<()> {
         let _recording = lock(&self.record.writer);
         let was_dirty = self.record.set_dirty(false);
-        if was_dirty { self.write_ready_file(&self.to_record(disk.completion), sync) } else { Ok(()) }
+        if was_dirty { self.write_ready_file(&self.to_record(disk.completion), flush) } else { Ok(()) }
     }
 
-    fn write_ready_file(&self, record: &ReadyRecord, sync: bool) -> Result<()> {
+    fn write_ready_file(&self, record: &ReadyRecord, flush: Flush) -> Result<()> {
         if self.is_anonymous() {
             return Ok(());
         }
-        let written = self.directories.state.write_record(record, sync);
+        let written = self.directories.state.write_record(record, flush);
         if written.is_err() {
             self.record.set_dirty(true);
         }
@@ -629,7 +623,7 @@ impl File {
 
         disk.completion = None;
         self.record.set_dirty(true);
-        if let Err(error) = self.write_record(&disk, /* sync */ true) {
+        if let Err(error) = self.write_record(&disk, Flush::Now) {
             disk.completion = Some(completion);
             self.restore_ready();
             return Err(error);

@@ -39,7 +39,7 @@ use crate::rename::{Directories, VisibleFile};
 use crate::rollback::Rollback;
 use crate::start_options::{DirectoryRole, Gating, ObjectsFrom};
 use crate::start_plan::{PlannedFile, StartPlan};
-use crate::state_dir::{self, DATA_MODE, StateDir, earlier_name};
+use crate::state_dir::{self, DATA_MODE, Flush, StateDir, earlier_name};
 use crate::unpacked::{self, Part};
 use ossc_base::{FileId, Layout, Object};
 use ossc_formats::is_weights;
@@ -486,18 +486,18 @@ impl Start {
                 // earlier version.
                 //
                 // Syncs are slow, so after the first `MAX_SINGLE_SYNCS` files only the records of weights are synced.
-                let sync = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
-                moved.push((record, sync));
+                let is_synced = position < MAX_SINGLE_SYNCS || is_weights(&object.name, object.size);
+                moved.push((record, if is_synced { Flush::Now } else { Flush::Later }));
             }
         }
 
         let Directories { model, state } = &*self.directories;
-        parallel::for_each(&moved, |(record, sync)| {
+        parallel::for_each(&moved, |(record, flush)| {
             let earlier = earlier_name(&record.name.hash());
             // Write the record only if the earlier version has none yet. `read_note` reads the record's raw bytes.
             if state_dir::read_note(model, &earlier).is_none() {
                 // Ignore a failure here. If the disk is full, a later write reports that.
-                state.write_record_as(&earlier, record, *sync, /* is_last */ true).ok();
+                state.write_record_as(&earlier, record, *flush).ok();
             }
             Ok(())
         })
@@ -580,7 +580,7 @@ fn becomes_earlier_record(current: &ReadyRecord, earlier: Option<&ReadyRecord>, 
 fn restore_records(state: &StateDir, name: &ObjectPath, known: &VersionRecords) -> Result<()> {
     let current = match &known.current {
         Some(record) => {
-            state.write_record(record, /* sync */ false).and_then(|()| state.remove_temporaries(&name.hash()))
+            state.write_record(record, Flush::Later).and_then(|()| state.remove_temporaries(&name.hash()))
         }
         None => state.remove_record(&name.hash()),
     };

@@ -32,7 +32,7 @@ use crate::recover::{self, FileLocation, FilePlan, Validity, VersionRecords, is_
 use crate::scope::Scope;
 use crate::start_options::DirectoryRole;
 use crate::start_plan::{Found, PlannedFile, Planner, StartPlan, UnlistedName};
-use crate::state_dir::Records;
+use crate::state_dir::{Flush, Records};
 use ossc_base::Object;
 use ossc_formats::{rival_names, unsharded_name};
 use ossc_sys::file::FileStat;
@@ -222,8 +222,7 @@ impl Start {
         if let Some(record) = known.for_inode(&hidden.stat)
             && !record.is_unlisted
         {
-            state
-                .write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, /* sync */ false)?;
+            state.write_record(&ReadyRecord { is_unlisted: true, ..record.clone() }, Flush::Later)?;
         }
         Ok(true)
     }
