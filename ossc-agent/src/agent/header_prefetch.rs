@@ -7,7 +7,7 @@
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use super::learn::AccessLearner;
+use super::learn::{AccessLearner, Waiting};
 use super::protection::ReaderProtection;
 use ossc_base::{ByteRange, FileId};
 use ossc_fetch::Fetcher;
@@ -41,16 +41,14 @@ pub(crate) struct HeaderPrefetch {
 impl HeaderPrefetch {
     /// Queues the initial order of the load. First come the header and the end of every file, then the order in which
     /// earlier runs read the model, and then the weights.
-    ///
-    /// `opens_wait` means that open(2) waits for the whole file, so files are best fetched one after the other.
     pub(crate) fn start(
         model: &ModelFiles,
         fetcher: &Fetcher,
         learner: &AccessLearner,
-        opens_wait: bool,
+        waiting: Waiting,
     ) -> Self {
         // The order in which programs read this model in earlier runs.
-        let learned = learner.fetch_order(learner.plan(), opens_wait);
+        let learned = learner.fetch_order(learner.plan(), waiting);
         let (sender, receiver) = unbounded_channel();
         let prefetch = Self { sender, receiver, remaining_parts: Plan::new() };
 
@@ -133,9 +131,10 @@ impl HeaderPrefetch {
     }
 }
 
-/// Whether readers wait in open(2) until the whole file is complete.
-pub(super) fn opens_wait(protection: Option<&ReaderProtection>) -> bool {
-    protection.is_some_and(|protection| protection.gate().mode() == Mode::Open)
+/// Where the readers wait under this protection.
+pub(super) fn waiting_under(protection: Option<&ReaderProtection>) -> Waiting {
+    let is_in_open = protection.is_some_and(|protection| protection.gate().mode() == Mode::Open);
+    if is_in_open { Waiting::InOpen } else { Waiting::InRead }
 }
 
 /// Reads the first `end` bytes of a file, which must have arrived. `None` if `end` exceeds [`MAX_HEADER`] or the read

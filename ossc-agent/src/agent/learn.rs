@@ -26,6 +26,15 @@ use ossc_order::{AccessRecorder, AccessStep, Model, Plan, PlanStore, Readahead, 
 use ossc_status::PositionTracker;
 use ossc_telemetry::metrics::PrefetchMetrics;
 
+/// Where the readers of a load wait, which decides what is best fetched first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Waiting {
+    /// In open(2), until the whole file is there. Files are then best fetched one after the other.
+    InOpen,
+    /// In a read, for its bytes alone, or not at all.
+    InRead,
+}
+
 /// The name under which an order is stored if the user named no command or process to observe.
 ///
 /// Such an order covers all readers together. Any other order is stored under the name of the reading command.
@@ -145,9 +154,8 @@ impl AccessLearner {
 
     /// Imports the orders that another node learned, and fetches the rest of the model in the resulting order.
     ///
-    /// `opens_wait` means that a reader's open(2) returns only when the whole file is there. Returns whether the order
-    /// of this load's command is known afterwards. Blocks on the disk.
-    pub(super) fn add_peer_order(&self, text: &[u8], opens_wait: bool) -> bool {
+    /// Returns whether the order of this load's command is known afterwards. Blocks on the disk.
+    pub(super) fn add_peer_order(&self, text: &[u8], waiting: Waiting) -> bool {
         let plan_store = lock(&self.plan_store);
         let is_added = add_shared(&plan_store, &self.model, text, "peer", unix_time_ms());
         if !is_added {
@@ -157,7 +165,7 @@ impl AccessLearner {
         let layouts: Vec<Layout> = self.model_files.files().iter().map(|file| file.layout()).collect();
         let plan = load_learned_plan(&plan_store, &self.model, &self.command, &layouts);
         lock(&self.readahead).set_plan(&plan);
-        for (file, range) in self.fetch_order(&plan, opens_wait) {
+        for (file, range) in self.fetch_order(&plan, waiting) {
             self.fetcher.plan(file, range);
         }
         drop(plan_store);
@@ -169,9 +177,12 @@ impl AccessLearner {
     ///
     /// If open(2) waits for whole files, a part of a file helps no reader. The result then lists whole files, one after
     /// the other. Otherwise it is `plan` itself.
-    pub(super) fn fetch_order(&self, plan: &Plan, opens_wait: bool) -> Plan {
+    pub(super) fn fetch_order(&self, plan: &Plan, waiting: Waiting) -> Plan {
         let size = |file: FileId| self.model_files.file(file).map_or(0, |file| file.size());
-        if opens_wait { ossc_order::whole_files(plan, size) } else { plan.clone() }
+        match waiting {
+            Waiting::InOpen => ossc_order::whole_files(plan, size),
+            Waiting::InRead => plan.clone(),
+        }
     }
 
     fn read_ahead(&self, access: Access) {

@@ -26,7 +26,8 @@ use super::copy::DiskCopy;
 use super::dependents::Need;
 use super::disk::DiskBottleneckDetector;
 use super::evictor::Evictor;
-use super::header_prefetch::{HeaderPrefetch, opens_wait};
+use super::header_prefetch::{HeaderPrefetch, waiting_under};
+use super::learn::Waiting;
 use super::load_parts::LoadParts;
 use super::protection::ReaderProtection;
 use super::service::ServiceNotifier;
@@ -199,7 +200,7 @@ impl<'a> AgentLoop<'a> {
             &load.model,
             &load.fetcher,
             &parts.learner,
-            opens_wait(parts.protection.as_ref()),
+            waiting_under(parts.protection.as_ref()),
         );
         load.fetcher.start_background();
         tracing::info!(
@@ -215,7 +216,7 @@ impl<'a> AgentLoop<'a> {
         if config.agent.observe {
             let protection = parts.protection.as_ref();
             // If open(2) does not wait for the whole file, programs can have a file open while it still has holes.
-            let shows_holes = protection.is_some() && !opens_wait(protection);
+            let shows_holes = protection.is_some() && waiting_under(protection) == Waiting::InRead;
             parts.probes.watch(model, learner, shows_holes);
         } else {
             tracing::info!(event = "probes_disabled", "eBPF probes disabled by the configuration");

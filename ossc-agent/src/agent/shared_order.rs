@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::learn::AccessLearner;
+use super::learn::{AccessLearner, Waiting};
 use ossc_base::{ByteRange, Object, error_chain};
 use ossc_order::ORDER_OBJECT;
 use ossc_peer::{OrderExchange, Peers};
@@ -57,17 +57,14 @@ async fn read(client: &ossc_origin::Client, object: &Object) -> Result<Vec<u8>, 
 
 /// Offers the learned orders to peers. Also asks peers for their orders, if this node knows no order for the user's
 /// command.
-///
-/// `opens_wait` is true if a program's open(2) is blocked until the whole file has arrived. A peer's order then only
-/// determines the sequence of the files.
-pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, opens_wait: bool) {
-    peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), opens_wait }));
+pub(crate) fn exchange(peers: &Peers, learner: &Arc<AccessLearner>, waiting: Waiting) {
+    peers.exchange_orders(Arc::new(Exchange { learner: Arc::clone(learner), waiting }));
 }
 
 /// Connects the peers' exchange of orders to this node's `AccessLearner`.
 struct Exchange {
     learner: Arc<AccessLearner>,
-    opens_wait: bool,
+    waiting: Waiting,
 }
 
 impl OrderExchange for Exchange {
@@ -81,6 +78,6 @@ impl OrderExchange for Exchange {
     }
 
     fn add_order(&self, text: &[u8]) -> bool {
-        self.learner.add_peer_order(text, self.opens_wait)
+        self.learner.add_peer_order(text, self.waiting)
     }
 }

@@ -129,7 +129,7 @@ pub(super) async fn prepare(
 
         // Exchange the learned read orders with the other nodes that load this model.
         if let Some(peers) = &load.peers {
-            shared_order::exchange(peers, &learner, header_prefetch::opens_wait(protection.as_ref()));
+            shared_order::exchange(peers, &learner, header_prefetch::waiting_under(protection.as_ref()));
         }
         // Files that another program has created may be right or wrong. Compare them with the source in the background.
         let comparison =
@@ -184,7 +184,7 @@ async fn start(
             // done, so wait for that thread. If it succeeds in time, undo its work.
             if let Ok((Ok(load), _)) = tokio::time::timeout(ossc_modeldir::LOCK_TIMEOUT, load_and_order).await
             {
-                let is_takeover = false;
+                let is_takeover = gated.inherited.is_some();
                 load.undo(is_takeover)?;
             }
             Err(stopped)

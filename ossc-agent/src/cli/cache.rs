@@ -120,7 +120,8 @@ fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
             ""
         };
 
-        match entry.remove(is_dry_run) {
+        let result = if is_dry_run { entry.check_unused() } else { entry.remove() };
+        match result {
             Ok(()) => print_result(format!("{verb} {model}{exception}")),
             Err(error) => {
                 exit =

@@ -40,13 +40,11 @@ pub(super) enum Connector {
 impl Connector {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        // The log may not have started, so an error must be printed on standard error.
-        let log_on_stderr = false;
         let cannot_load = |source| {
             exit::from_system_error(
                 "start the load that the Connector's variables describe",
                 source,
-                log_on_stderr,
+                exit::NO_LOG_ON_STDERR,
             )
         };
         match self {
@@ -98,11 +96,9 @@ fn report_change(path: &Path, changed: std::io::Result<()>) -> Exit {
 ///
 /// No warning is needed here. The download later executes `ossc-agent run`, which reports that problem.
 fn start_log(log: &Log) {
-    // The subcommand has no `--log-level`. The log is therefore brief, unless `log` differs from the defaults.
-    let is_level_given = false;
-    let started = logging::start_brief(log, is_level_given);
+    let started = logging::start_brief_unless_changed(log);
     if started.is_err() {
         // This call cannot fail, because it opens no log file.
-        logging::start_brief(&Log { path: None, ..log.clone() }, is_level_given).ok();
+        logging::start_brief_unless_changed(&Log { path: None, ..log.clone() }).ok();
     }
 }

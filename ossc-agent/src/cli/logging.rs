@@ -52,8 +52,13 @@ pub(super) fn start(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
 /// This brief log shows only how the program starts, the progress, and problems. Each line is prefixed with ossc's own
 /// name. If the user has changed any log setting, the usual log is used instead.
 pub(super) fn start_brief(log: &Log, is_level_given: bool) -> Result<Option<Arc<LogFile>>, agent::Error> {
+    if is_level_given { start(log) } else { start_brief_unless_changed(log) }
+}
+
+/// Like [`start_brief`], for a command line without `--log-level`.
+pub(super) fn start_brief_unless_changed(log: &Log) -> Result<Option<Arc<LogFile>>, agent::Error> {
     let default_log = Log { level: LogLevel::Info, format: LogFormat::Human, path: None };
-    if is_level_given || *log != default_log {
+    if *log != default_log {
         return start(log);
     }
 

@@ -35,7 +35,12 @@ pub(super) fn has_key(flags: &Flags, env: &Environment) -> bool {
     !is_volume && (has_key_variable || is_run_with_file)
 }
 
-/// Resolves the settings, or returns `None` if sharing is off.
+/// Whether sharing is on. `flags` holds the command line alone.
+pub(super) fn is_on(settings: &PeerFlags, flags: &Flags, env: &Environment) -> bool {
+    settings.peers_listen.is_some() || has_key(flags, env)
+}
+
+/// Resolves the settings of a node that shares.
 ///
 /// `sources` are the local network interfaces to use. If the inference engine runs on several nodes, `first_node` is
 /// the host of its first node. That host becomes the seed if the settings name none.
@@ -43,13 +48,8 @@ pub(super) fn resolve(
     settings: &PeerFlags,
     env: &Environment,
     sources: &[Nic],
-    has_key: bool,
     first_node: Option<&str>,
-) -> Result<Option<Config>, Error> {
-    if settings.peers_listen.is_none() && !has_key {
-        return Ok(None);
-    }
-
+) -> Result<Config, Error> {
     let default_port = settings.peers_listen.map_or(DEFAULT_PORT, |listen| listen.port());
     let mut seeds = seeds(&settings.seeds, default_port)?;
     // Without `--peers-listen`, this node listens on the first seed's port, because all nodes are expected to have the
@@ -77,7 +77,7 @@ pub(super) fn resolve(
     let optional_name = |setting, text: Option<&str>| text.map(|text| parse_name(setting, text)).transpose();
     let key = env.get(env_vars::OSSC_PEERS_KEY).map(|key| Security::Key(Secret::new(key)));
 
-    Ok(Some(Config {
+    Ok(Config {
         listen,
         // Without `--peers-listen`, the node detects its own address.
         is_automatic: settings.peers_listen.is_none(),
@@ -96,7 +96,7 @@ pub(super) fn resolve(
         sources: sources.to_vec(),
         security: security(settings)?.or(key).ok_or(Error::InsecurePeers { listen })?,
         test_hooks: test_hooks(env),
-    }))
+    })
 }
 
 /// Returns `DEFAULT_SERVE_SLOTS`, scaled up on a machine with many CPUs.

@@ -28,7 +28,8 @@ use super::program::CommandReading;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
     Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
-    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, source, source_url, whole_series,
+    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, peers, source, source_url,
+    whole_series,
 };
 use ossc_base::text::{CURLY_QUOTES, escape_control, unquote};
 use ossc_base::{BlockSize, ByteSize, Json, env_vars};
@@ -336,9 +337,12 @@ fn load_spec(
 
     let Placement { model_dir, chosen, url_cache } = place_model(flags, merged, &sources, engine_env)?;
     let block_size = block_size(settings.block_size)?;
-    let has_peers_key = super::peers::has_key(flags, env);
     let first_node = program.nodes.first.as_deref();
-    let peers = super::peers::resolve(&settings.peers, env, &fetch.nics, has_peers_key, first_node)?;
+    let peers = if peers::is_on(&settings.peers, flags, env) {
+        Some(peers::resolve(&settings.peers, env, &fetch.nics, first_node)?)
+    } else {
+        None
+    };
 
     let mut spec = LoadSpec {
         sources,
@@ -568,8 +572,7 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
 
     let settings = merge(flags, &env, CommandReading::without_program(&env), file, &path)?.settings;
     if settings.from.is_empty() {
-        let has_key = true;
-        super::peers::resolve(&settings.peers, &env, &[], has_key, None)
+        peers::resolve(&settings.peers, &env, &[], None).map(Some)
     } else {
         Ok(None)
     }

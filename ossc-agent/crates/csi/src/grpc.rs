@@ -95,8 +95,7 @@ where
 
 /// Sends a call's result. The HTTP status is always 200, and gRPC's own status follows in trailing headers.
 fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Status>) {
-    let is_last = false;
-    connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], is_last);
+    connection.send_headers(stream, &[(":status", "200"), ("content-type", "application/grpc")]);
 
     let (code, message) = match result {
         Ok(message) => {
@@ -114,10 +113,5 @@ fn respond(connection: &mut Connection, stream: u32, result: Result<Vec<u8>, Sta
     };
 
     let message = percent_encoding::utf8_percent_encode(&message, ENCODED).to_string();
-    let is_last = true;
-    connection.send_headers(
-        stream,
-        &[("grpc-status", &code.to_string()), ("grpc-message", &message)],
-        is_last,
-    );
+    connection.send_trailers(stream, &[("grpc-status", &code.to_string()), ("grpc-message", &message)]);
 }

@@ -174,6 +174,15 @@ struct Announcement {
     address: SocketAddr,
 }
 
+/// When a patch of the Node object is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Timing {
+    /// Only if the pacing allows this node to write.
+    Paced,
+    /// At once.
+    Forced,
+}
+
 /// The driver's access to the Kubernetes object of this node.
 pub(super) struct NodeStatus {
     pub(super) api: Api,
@@ -285,8 +294,7 @@ impl NodeStatus {
     /// Reports the copies. `failures` has the URL and the error of each model that has no copy.
     pub(super) async fn report(&self, copies: &[CopyStatus], failures: &[(String, String)]) {
         self.reported.replace(Some((self.keys.labels_of(copies), text_of(copies, failures))));
-        let is_forced = false;
-        self.synchronize(is_forced).await;
+        self.synchronize(Timing::Paced).await;
     }
 
     /// Adds an event to the pod of a volume.
@@ -370,16 +378,13 @@ impl NodeStatus {
             }
         }
 
-        let is_forced = true;
-        self.synchronize(is_forced).await;
+        self.synchronize(Timing::Forced).await;
         let (seeds, _are_enough) = self.seeds(own).await;
         seeds
     }
 
     /// Patches the Node object if it differs from the last report and the announcements.
-    ///
-    /// The patch is sent only when `pacing` allows this node to write, unless `is_forced` is set.
-    async fn synchronize(&self, is_forced: bool) {
+    async fn synchronize(&self, timing: Timing) {
         let mut known = self.known.lock().await;
         // A patch is computed from the node's metadata, so nothing can be sent before the API server has answered once.
         let Some((node, _)) = &*known else { return };
@@ -403,7 +408,7 @@ impl NodeStatus {
         let is_urgent = patch["labels"] != json!({}) || patch["annotations"].get(&self.keys.peers).is_some();
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         // `allows` remembers when it was last called, so it is called even for a forced patch.
-        let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || is_forced;
+        let is_allowed = self.pacing.borrow_mut().allows(now, is_urgent) || timing == Timing::Forced;
         let has_changes = is_urgent || patch["annotations"] != json!({});
         if is_allowed
             && has_changes

@@ -35,7 +35,7 @@ use super::caller::{ProcessCache, widen_for_mmap};
 use super::capacity::Capacity;
 use super::decision::{Verdict, decide, required_range};
 use super::gated_file::GatedFile;
-use super::held_readers::{GateContext, HeldReaders};
+use super::held_readers::{GateContext, HeldReaders, Turn};
 use super::mailbox::{Message, RangeFetcher};
 use super::mode::Mode;
 use super::opener::OpenPolicy;
@@ -345,10 +345,7 @@ impl GateThread {
                 match decide(range, |range| file.covers(range), self.stopping) {
                     Verdict::Allow => self.held.answer_pending(&event, Ok(())),
                     Verdict::Deny(errno) => self.held.answer_pending(&event, Err(errno)),
-                    Verdict::Hold => {
-                        let is_first = false;
-                        self.held.hold(event, Arc::clone(file), range, is_first);
-                    }
+                    Verdict::Hold => self.held.hold(event, Arc::clone(file), range, Turn::Later),
                 }
             }
             Some(FileState::Failed(errno)) => self.held.answer_pending(&event, Err(*errno)),
@@ -518,15 +515,14 @@ impl GateThread {
         event.pid = reader.pid();
 
         // Find out whether this is the first reader that waits for the file. The answer selects the log level.
-        let is_first = match self.files.get_mut(&file.inode()) {
-            Some(FileState::Gated { logged, .. }) => {
-                let was_logged = *logged;
+        let turn = match self.files.get_mut(&file.inode()) {
+            Some(FileState::Gated { logged, .. }) if !*logged => {
                 *logged = true;
-                !was_logged
+                Turn::First
             }
-            _ => false,
+            _ => Turn::Later,
         };
-        self.held.hold(event, file, range, is_first);
+        self.held.hold(event, file, range, turn);
     }
 
     /// Passes an access on to the observer.

@@ -33,9 +33,16 @@ use ossc_sys::process::ProcessIdentity;
 
 /// Logs at `$level` for the first held reader of a file, and at debug level for all others.
 macro_rules! log_first {
-    ($first:expr, $level:ident, $($line:tt)*) => {
-        if $first { tracing::$level!($($line)*) } else { tracing::debug!($($line)*) }
+    ($turn:expr, $level:ident, $($line:tt)*) => {
+        if $turn == Turn::First { tracing::$level!($($line)*) } else { tracing::debug!($($line)*) }
     };
+}
+
+/// Whether a reader is the first that is held for its file. The log shows later readers only at level debug.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    First,
+    Later,
 }
 
 struct HeldReader {
@@ -51,8 +58,7 @@ struct HeldReader {
     since: Instant,
     /// The id with which the end of the wait is reported to `GateMetrics`.
     metrics_id: u64,
-    /// Whether this is the first held reader of its file. The log shows only that reader at level info.
-    is_first: bool,
+    turn: Turn,
     /// Whether the range is being fetched a second time, because it was still missing after a successful fetch.
     refetched: bool,
     /// Whether all bytes of the file are loaded, so that the reader only waits until the file is verified.
@@ -91,22 +97,21 @@ impl HeldReaders {
         self.readers.len()
     }
 
-    /// Holds a reader and requests its bytes. `is_first` says that no reader of this file was held before. Its only
-    /// effect is a higher log level for this reader.
+    /// Holds a reader and requests its bytes.
     pub(super) fn hold(
         &mut self,
         event: PermissionEvent,
         file: Arc<dyn GatedFile>,
         range: ByteRange,
-        is_first: bool,
+        turn: Turn,
     ) {
         let path = file.path().display();
         let pid = event.pid;
-        log_first!(is_first, info, event = "reader_held", %path, pid, %range, "reader held");
+        log_first!(turn, info, event = "reader_held", %path, pid, %range, "reader held");
 
         // List the reader for the next agent, in case this agent is killed.
         self.shared.record.insert(event.fd.as_raw_fd(), pid, PendingRead::File(file.inode(), range));
-        self.start_wait(event, file, Vec::new(), range, is_first);
+        self.start_wait(event, file, Vec::new(), range, turn);
     }
 
     /// Holds a reader of an earlier agent until `range` is loaded in all `files`. The reader accesses one of these
@@ -130,8 +135,7 @@ impl HeldReaders {
             files = files.len() + 1,
             "holding a reader of an unknown file until all incomplete files have its range"
         );
-        let is_first = false;
-        self.start_wait(event, file, files, range, is_first);
+        self.start_wait(event, file, files, range, Turn::Later);
     }
 
     /// Makes a reader wait for `range` in `file`, and then in each of `other_files`.
@@ -141,7 +145,7 @@ impl HeldReaders {
         file: Arc<dyn GatedFile>,
         other_files: Vec<Arc<dyn GatedFile>>,
         range: ByteRange,
-        is_first: bool,
+        turn: Turn,
     ) {
         let since = Instant::now();
         let waiting = WaitingReader { pid: event.pid, file: file.id(), range, since };
@@ -154,7 +158,7 @@ impl HeldReaders {
             range,
             since,
             metrics_id,
-            is_first,
+            turn,
             refetched: false,
             awaits_completion: false,
         });
@@ -285,7 +289,7 @@ impl HeldReaders {
     }
 
     fn answer_reader(&self, reader: HeldReader, outcome: Result<(), Errno>) {
-        let HeldReader { event, file, range, since, metrics_id, is_first, .. } = reader;
+        let HeldReader { event, file, range, since, metrics_id, turn, .. } = reader;
 
         let wait = since.elapsed();
         self.shared.metrics.on_released(metrics_id, wait);
@@ -301,10 +305,10 @@ impl HeldReaders {
         let wait_ms = millis(wait);
         match outcome {
             Ok(()) => {
-                log_first!(is_first, info, event = "reader_released", %path, pid, %range, wait_ms, "reader released");
+                log_first!(turn, info, event = "reader_released", %path, pid, %range, wait_ms, "reader released");
             }
             Err(errno) => log_first!(
-                is_first,
+                turn,
                 warn,
                 event = "reader_denied",
                 %path,

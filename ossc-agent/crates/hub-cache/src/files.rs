@@ -23,6 +23,7 @@ use std::time::SystemTime;
 use super::choice::{self, exclude};
 use super::contents::{self, Contents};
 use super::index::{self, Index};
+use super::leftovers::MovedBlobs;
 use super::partial_files::BlobLock;
 use super::placement::Listed;
 use super::reference::{self, Reference};
@@ -550,10 +551,8 @@ impl HubFiles {
             links::link_snapshot(cache, commit, all_objects()).ok();
         }
 
-        // Link the blobs that no snapshot contains into a separate snapshot, under names that no program reads. Remove
-        // no blob here.
-        let removes_moved = false;
-        leftovers::link_unnamed_blobs(cache, removes_moved);
+        // Link the blobs that no snapshot contains into a separate snapshot, under names that no program reads.
+        leftovers::link_unnamed_blobs(cache, MovedBlobs::Keep);
     }
 
     /// Makes the loaded version final, so that the branch is not rolled back. All files must be complete.
@@ -561,8 +560,7 @@ impl HubFiles {
         self.link_whole_model(loaded);
         paths::change(&self.cache, |folder| {
             // Run both steps, even if the first one fails.
-            let is_update_complete = true;
-            let concluded = reference::conclude(folder, is_update_complete);
+            let concluded = reference::confirm(folder);
             let ended = stale_files::end_update(folder);
             concluded.and(ended)
         })

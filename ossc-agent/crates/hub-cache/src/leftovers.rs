@@ -24,6 +24,13 @@ use ossc_spec::{Hub, HubCache};
 /// id.
 const PARKED: &str = ".hidden.incomplete";
 
+/// What happens to the blobs that a snapshot contains as hard links (see [`remove_moved_blobs`]).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MovedBlobs {
+    Keep,
+    Remove,
+}
+
 /// Removes the blobs that the hub's client would have moved into a snapshot.
 ///
 /// A client that uses no symbolic links moves each blob into the snapshot. ossc makes a hard link there instead, so the
@@ -34,14 +41,14 @@ const PARKED: &str = ".hidden.incomplete";
 ///
 /// Call this only after the program's client has exited, because the client may still copy a blob that it has seen.
 pub fn remove_moved_blobs(cache: &HubCache) {
-    link_unnamed_blobs(cache, cache.has_no_symlinks);
+    let moved = if cache.has_no_symlinks { MovedBlobs::Remove } else { MovedBlobs::Keep };
+    link_unnamed_blobs(cache, moved);
 }
 
 /// Makes the detached snapshot link exactly the blobs that no other snapshot contains.
 ///
-/// The links are named like the blobs, so that no program mistakes them for a model. With `removes_moved`, this also
-/// removes the blobs that a snapshot contains as hard links (see [`remove_moved_blobs`]).
-pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
+/// The links are named like the blobs, so that no program mistakes them for a model.
+pub(crate) fn link_unnamed_blobs(cache: &HubCache, moved: MovedBlobs) {
     try_change(cache, |folder| {
         // The name begins with a dot, so that shell patterns skip it. It includes the name of the model's folder,
         // because `hf cache rm` finds a revision by its name alone, and must not confuse the snapshots of two models.
@@ -72,7 +79,7 @@ pub(crate) fn link_unnamed_blobs(cache: &HubCache, removes_moved: bool) {
                 folder.remove(&link)?;
             } else if snapshot_inodes.contains(&inode_of(blobs, id)?) {
                 folder.remove(&link)?;
-                if removes_moved {
+                if moved == MovedBlobs::Remove {
                     folder.remove(&blob)?;
                 }
             } else if paths::is_id(&id.to_string_lossy()) {

@@ -23,7 +23,7 @@ use nix::unistd::geteuid;
 
 use super::contents::{Contents, is_right_on_share};
 use super::folder::{Existing, Folder, is_privileged};
-use super::leftovers::{link_unnamed_blobs, park_hidden_files};
+use super::leftovers::{MovedBlobs, link_unnamed_blobs, park_hidden_files};
 use super::links::{link_staged, link_without_symlink, remove_broken_links};
 use super::model_dir::{from_folder, open_model_dir};
 use super::partial_files::{BlobLock, remove_partial_files};
@@ -522,8 +522,7 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     };
 
     // A failure of one of these steps does not stop the others. The first error is returned at the end.
-    // `conclude` points the branch back to its earlier commit if an update is incomplete.
-    let concluded = reference::conclude(&folder, is_complete);
+    let concluded = if is_complete { reference::confirm(&folder) } else { reference::abandon(&folder) };
     let settled = settle(&folder, cache, &records);
     let unlinked = remove_broken_links(&folder);
 
@@ -537,8 +536,7 @@ fn try_release_cache(cache: &HubCache, model: Option<&ModelFiles>) -> Result<()>
     // Move the incomplete files to `blobs/`, and link the blobs that no snapshot names. The hub's tools can then see
     // and remove them.
     park_hidden_files(cache, model);
-    let removes_moved = false;
-    link_unnamed_blobs(cache, removes_moved);
+    link_unnamed_blobs(cache, MovedBlobs::Keep);
     concluded.and(settled).and(unlinked).and(chowned).map_err(failed(cache))
 }
 

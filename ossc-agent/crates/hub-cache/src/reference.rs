@@ -39,7 +39,7 @@ fn read_update(folder: &Folder) -> Option<Update> {
     if is_valid { Some(Update { branch, earlier, new }) } else { None }
 }
 
-/// Records the branch's current commit before the branch moves to `commit`, so that `conclude` can undo the move.
+/// Records the branch's current commit before the branch moves to `commit`, so that `abandon` can undo the move.
 pub(crate) fn remember(cache: &HubCache, commit: &str) -> Result<()> {
     let Some(current) = cached_commit(cache) else { return Ok(()) };
     if cache.hub != Hub::HuggingFace || current == commit {
@@ -110,16 +110,20 @@ pub fn return_to_commit(cache: &HubCache, commit: &str) -> Result<()> {
     })
 }
 
-/// Ends the update that `remember` or `remember_absence` recorded, and deletes the record.
+/// Ends the complete update that `remember` or `remember_absence` recorded, by deleting the record.
+pub(crate) fn confirm(folder: &Folder) -> io::Result<()> {
+    if read_update(folder).is_some() { folder.remove(UPDATE_FILE.as_ref()) } else { Ok(()) }
+}
+
+/// Like [`confirm`] for an incomplete update, whose branch moves back to its earlier commit.
 ///
-/// If the update is incomplete, the branch moves back to its earlier commit. A branch that the hub's own client has
-/// moved in the meantime is left alone.
-pub(crate) fn conclude(folder: &Folder, is_complete: bool) -> io::Result<()> {
+/// A branch that the hub's own client has moved in the meantime is left alone.
+pub(crate) fn abandon(folder: &Folder) -> io::Result<()> {
     let Some(Update { branch, earlier, new }) = read_update(folder) else { return Ok(()) };
     let reference = Path::new(REFS).join(branch);
     let has_snapshot = folder.find(&Path::new(SNAPSHOTS).join(&earlier)).is_ok();
 
-    if !is_complete && folder.read(&reference).is_some_and(|current_commit| current_commit == new) {
+    if folder.read(&reference).is_some_and(|current_commit| current_commit == new) {
         if earlier.is_empty() {
             folder.remove(&reference)?;
         } else if has_snapshot {

@@ -33,7 +33,7 @@ use self::signed_head::{Form, SignedHead};
 use super::body::{Body, Received, Response};
 use super::credentials::Credentials;
 use super::error::{Error, ErrorResponse, Result, ServiceError};
-use super::http_source::{Archive, Ask, Coverage, HttpSource};
+use super::http_source::{Archive, Ask, Coverage, DigestAnswer, HttpSource};
 use super::located::{Sources, source_of};
 use super::response::{self, MAX_HEAD, ResponseHead};
 use super::route::{MAX_REDIRECTS, Route};
@@ -269,7 +269,10 @@ impl Connection {
         if get.form != form {
             source.on_refused_headers();
         }
-        let (digest, has_checksums) = source.digest_in(&|name| response.head.header(name), is_whole);
+        let (digest, has_checksums) = match source.digest_in(&|name| response.head.header(name), is_whole) {
+            DigestAnswer::Final(digest) => (digest, true),
+            DigestAnswer::Unknown => (None, false),
+        };
         Ok(Received { response, length: range.len(), digest, has_checksums, term: None })
     }
 

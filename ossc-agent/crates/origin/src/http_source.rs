@@ -23,6 +23,14 @@ use crate::saved::SavedVersion;
 use crate::xet::Xet;
 use ossc_base::{Digest, Object, Polynomial};
 
+/// What the response to a GET tells about an object's digest.
+pub(crate) enum DigestAnswer {
+    /// The digest, or that there is none. A HEAD would reveal nothing more.
+    Final(Option<Digest>),
+    /// Nothing, but further requests may reveal a digest.
+    Unknown,
+}
+
 /// Headers with the CRC-64/XZ of the whole object, as an unsigned decimal number.
 ///
 /// Alibaba Cloud OSS sends the first header, and Tencent's COS sends the second (tencentcloud.com, page `CRC64 Check`).
@@ -130,11 +138,9 @@ pub(crate) trait HttpSource: Debug + Send + Sync {
         false
     }
 
-    /// Returns the digest in the response to a GET, and whether that answer is final.
-    ///
-    /// The answer is final if a HEAD would reveal nothing more about the digest.
-    fn digest_in(&self, header: HeaderLookup<'_>, _is_whole: bool) -> (Option<Digest>, bool) {
-        (crc64_xz(header), true)
+    /// Returns the digest in the response to a GET. `is_whole` says whether that is about the whole object.
+    fn digest_in(&self, header: HeaderLookup<'_>, _is_whole: bool) -> DigestAnswer {
+        DigestAnswer::Final(crc64_xz(header))
     }
 
     /// If the object is part of a larger download (a registry's blob), returns its offset in the blob and the size of

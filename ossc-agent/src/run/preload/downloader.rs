@@ -21,7 +21,7 @@ use super::report::Report;
 use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on, log_completion};
 use crate::agent::header_prefetch::HeaderPrefetch;
-use crate::agent::learn::AccessLearner;
+use crate::agent::learn::{AccessLearner, Waiting};
 use crate::agent::monitor::Monitor;
 use crate::agent::{FirstLine, shared_order};
 use crate::error::{Error, LoadError};
@@ -356,11 +356,10 @@ impl Observer<'_> {
         self.is_in_memory = is_in_memory;
 
         // With the library, a program normally waits in open(2) for the whole file, rather than in each read.
-        let opens_wait = true;
         if let Some(peers) = peers {
-            shared_order::exchange(peers, &learner, opens_wait);
+            shared_order::exchange(peers, &learner, Waiting::InOpen);
         }
-        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, opens_wait)));
+        self.serving = Some((server, HeaderPrefetch::start(model, fetcher, &learner, Waiting::InOpen)));
         Ok(())
     }
 }

@@ -150,8 +150,7 @@ fn remove_versions(folder: &Path) -> io::Result<()> {
 
     for entry in entries::list(&[root.to_owned()]) {
         if entry.model_dir.starts_with(&folder) {
-            let is_dry_run = false;
-            entry.remove(is_dry_run)?;
+            entry.remove()?;
         }
     }
     Ok(())

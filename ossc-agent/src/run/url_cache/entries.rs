@@ -167,9 +167,17 @@ impl Entry {
             || fs::canonicalize(name).is_ok_and(|path| path == self.model_dir)
     }
 
-    /// Removes the files that ossc wrote, or fails if a program or a load uses them. A dry run removes nothing, but
-    /// fails alike.
-    pub(crate) fn remove(&self, is_dry_run: bool) -> io::Result<()> {
+    /// Removes the files that ossc wrote, or fails if a program or a load uses them.
+    pub(crate) fn remove(&self) -> io::Result<()> {
+        self.if_unused(VersionDir::remove)
+    }
+
+    /// Fails as [`Self::remove`] would, but removes nothing.
+    pub(crate) fn check_unused(&self) -> io::Result<()> {
+        self.if_unused(|_| Ok(()))
+    }
+
+    fn if_unused(&self, action: fn(&VersionDir) -> io::Result<()>) -> io::Result<()> {
         let dir = VersionDir { path: self.model_dir.clone(), is_legacy: self.is_legacy };
         // Keep other processes from choosing this directory between the check and the removal.
         let _lock = dir.lock_url();
@@ -177,7 +185,7 @@ impl Entry {
         if dir.is_in_use() {
             return Err(io::Error::other("it is in use; hint: stop its program or its download first"));
         }
-        if is_dry_run { Ok(()) } else { dir.remove() }
+        action(&dir)
     }
 }
 

@@ -202,11 +202,19 @@ impl Connection {
         Ok(if is_last { self.incomplete.remove(&stream) } else { None })
     }
 
-    /// Queues headers for a stream. If `is_last` is set, they end the response.
-    pub(crate) fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)], is_last: bool) {
+    /// Queues the headers that begin a response.
+    pub(crate) fn send_headers(&mut self, stream: u32, headers: &[(&str, &str)]) {
+        self.send_header_block(END_HEADERS, stream, headers);
+    }
+
+    /// Queues the headers that end a response.
+    pub(crate) fn send_trailers(&mut self, stream: u32, headers: &[(&str, &str)]) {
+        self.send_header_block(END_HEADERS | END_STREAM, stream, headers);
+    }
+
+    fn send_header_block(&mut self, flags: u8, stream: u32, headers: &[(&str, &str)]) {
         let block =
             self.encoder.encode(headers.iter().map(|(name, value)| (name.as_bytes(), value.as_bytes())));
-        let flags = if is_last { END_HEADERS | END_STREAM } else { END_HEADERS };
         self.send(HEADERS, flags, stream, &block);
     }
 

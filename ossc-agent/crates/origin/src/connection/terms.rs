@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::signed_head::{Form, SignedHead};
 use super::{Connection, Received, Socket};
 use crate::body::TermReader;
-use crate::error::{Error, ErrorResponse, Result};
+use crate::error::{Error, ErrorResponse, Result, ServiceError};
 use crate::http_source::HttpSource;
 use crate::located::source_of;
 use crate::session::Session;
@@ -153,8 +153,7 @@ impl Connection {
         let error = if matches!(status, 429 | 500..) {
             let header = |name: &str| response.head.header(name);
             let refusal = ErrorResponse::from_headers(session.endpoint.provider, status, header, None, &[]);
-            let is_signed = false;
-            Error::Service(Box::new(session.service_error("GET", &target, &refusal, is_signed)))
+            Error::Service(Box::new(ServiceError::new("GET", &target, &refusal)))
         } else if !response.head.is_xorb_range(term.in_xorb) {
             let host = &term.address.server.host;
             xet.invalid(object, &format!("status {status} from {host}, without the requested chunks"))

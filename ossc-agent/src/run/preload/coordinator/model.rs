@@ -424,10 +424,7 @@ impl Model {
 
         let objects = self.loaded_objects();
         let version = version_of(&objects);
-        let accepts_placeholder = true;
-        let present = objects
-            .into_iter()
-            .filter(|object| is_present(&self.model_dir, &object.name, accepts_placeholder));
+        let present = objects.into_iter().filter(|object| has_entry(&self.model_dir, &object.name));
         let files = present.map(|object| (object.name, object.size)).collect();
         self.start = Some(Start { version, directory_version: self.directory_version(), files, downloader });
         Ok(None)
@@ -447,10 +444,13 @@ impl Start {
     ///
     /// Also true if the list of files is unknown, which happens if this user cannot read another user's records.
     fn has_any_file(&self, model_dir: &Path) -> bool {
-        let accepts_placeholder = true;
-        self.files.is_empty()
-            || self.files.keys().any(|name| is_present(model_dir, name, accepts_placeholder))
+        self.files.is_empty() || self.files.keys().any(|name| has_entry(model_dir, name))
     }
+}
+
+/// Whether the file or its placeholder exists.
+fn has_entry(model_dir: &Path, name: &str) -> bool {
+    model_dir.join(name).symlink_metadata().is_ok()
 }
 
 fn is_present(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {

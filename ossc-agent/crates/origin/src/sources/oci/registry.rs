@@ -35,7 +35,7 @@ use crate::config::Config;
 use crate::credentials::cache::CredentialCache;
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, Result, sanitize_for_log};
-use crate::http_source::{Archive, HeaderLookup, HttpSource};
+use crate::http_source::{Archive, DigestAnswer, HeaderLookup, HttpSource};
 use crate::layer::{LayerEntry, LayerIndexes, PackedLayer};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
@@ -96,6 +96,15 @@ struct ImageLayer {
     packed: PackedLayer,
     /// The layer's files, if they can be read by ranges. The cell contains `None` if the layer must be streamed.
     ranged: OnceCell<Option<Vec<Object>>>,
+}
+
+/// How the layers of an image are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    /// The layers of the base image are skipped, and each other layer is read by ranges if possible.
+    Ranges,
+    /// All layers are used and streamed.
+    Streams,
 }
 
 /// How one layer is read, and how the layer changes the file tree of the layers below it.
@@ -284,11 +293,11 @@ impl Registry {
 
     /// Decides whether a layer is streamed or read by ranges. Also returns the layer's changes to the file tree, unless
     /// the layer must be unpacked first.
-    async fn changes(&self, image: &Image, layer: &ImageLayer, must_stream: bool) -> Result<LayerChanges> {
+    async fn changes(&self, image: &Image, layer: &ImageLayer, reading: Reading) -> Result<LayerChanges> {
         if let Some(changes) = self.unpacked_changes(image, layer) {
             return Ok(LayerChanges { is_stream: true, changes: Some(changes?) });
         }
-        if must_stream || layer.layer.is_compressed || self.redirects_to_http(image).await {
+        if reading == Reading::Streams || layer.layer.is_compressed || self.redirects_to_http(image).await {
             return Ok(LayerChanges { is_stream: true, changes: None });
         }
 
@@ -412,13 +421,10 @@ impl Registry {
     }
 
     /// Applies the layers on top of each other, and returns the resulting file tree.
-    ///
-    /// If `must_stream` is true, all layers are used and streamed. Otherwise the layers of the base image are skipped,
-    /// and each other layer is read by ranges if possible.
-    async fn contents(&self, image: &Image, must_stream: bool) -> Result<Contents> {
+    async fn contents(&self, image: &Image, reading: Reading) -> Result<Contents> {
         let layers: Vec<_> =
-            image.layers.iter().filter(|entry| must_stream || !entry.layer.is_base).collect();
-        let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, must_stream)).collect();
+            image.layers.iter().filter(|entry| reading == Reading::Streams || !entry.layer.is_base).collect();
+        let changes: Vec<_> = layers.iter().map(|layer| self.changes(image, layer, reading)).collect();
         let changes: Vec<_> = stream::iter(changes).buffered(MAX_PARALLEL_LAYERS).try_collect().await?;
 
         let mut contents = Contents::default();
@@ -446,8 +452,8 @@ impl Registry {
         let has_compressed =
             image.layers.iter().any(|entry| entry.layer.is_compressed && !entry.layer.is_base);
         let is_image = image.manifest.is_image();
-        let must_stream = is_image && has_compressed;
-        let mut contents = self.contents(image, must_stream).await?;
+        let reading = if is_image && has_compressed { Reading::Streams } else { Reading::Ranges };
+        let mut contents = self.contents(image, reading).await?;
 
         // The call of `contents` above skipped the base image, and read the layers by ranges where possible. Start over
         // and stream all layers in three cases: a layer had to be streamed, a file was replaced, or no weights were
@@ -461,8 +467,7 @@ impl Registry {
             };
             let needs_base = image.layers.iter().any(|entry| entry.layer.is_base) && !has_weights();
             if contents.has_streams || contents.overlay.replaced.is_some() || needs_base {
-                let must_stream = true;
-                contents = self.contents(image, must_stream).await?;
+                contents = self.contents(image, Reading::Streams).await?;
             }
         }
 
@@ -557,9 +562,8 @@ impl HttpSource for Registry {
     }
 
     /// Ignores the checksum in the response, because it describes the whole layer rather than the file.
-    fn digest_in(&self, _: HeaderLookup<'_>, _: bool) -> (Option<Digest>, bool) {
-        let head_reveals_nothing_more = true;
-        (None, head_reveals_nothing_more)
+    fn digest_in(&self, _: HeaderLookup<'_>, _: bool) -> DigestAnswer {
+        DigestAnswer::Final(None)
     }
 
     /// Returns the file's offset in its layer, and the size of that layer. `None` if the file is not in a tar archive.

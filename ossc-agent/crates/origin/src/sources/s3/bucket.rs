@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, REGION_HEADER, Result};
-use crate::http_source::{Ask, Coverage, HeaderLookup, HttpSource, crc64_xz};
+use crate::http_source::{Ask, Coverage, DigestAnswer, HeaderLookup, HttpSource, crc64_xz};
 use crate::list::choose::Selection;
 use crate::list::listed::ListedObject;
 use crate::list::patterns::ObjectFilter;
@@ -128,24 +128,20 @@ impl HttpSource for S3Bucket {
         self.session.endpoint.provider.polynomial == Polynomial::Nvme
     }
 
-    /// Returns the digest in a response's headers, and whether that result is final. If it is not final, a HEAD may
-    /// still reveal a digest.
-    ///
-    /// `is_whole` says whether the response is about the whole object rather than a range.
-    fn digest_in(&self, header: HeaderLookup<'_>, is_whole: bool) -> (Option<Digest>, bool) {
+    fn digest_in(&self, header: HeaderLookup<'_>, is_whole: bool) -> DigestAnswer {
         if !self.needs_digest_request() {
-            return (crc64_xz(header), true);
+            return DigestAnswer::Final(crc64_xz(header));
         }
         if !is_whole {
-            return (None, false);
+            return DigestAnswer::Unknown;
         }
 
         match offered(header).into_iter().next() {
-            Some(Offered::Whole(digest)) => (Some(digest), true),
+            Some(Offered::Whole(digest)) => DigestAnswer::Final(Some(digest)),
             // A composite checksum is computed from the checksums of the parts of a multipart upload. It is usable only
             // with the sizes of the parts, and finding those sizes takes further requests.
-            Some(Offered::Composite(..)) => (None, false),
-            None => (None, true),
+            Some(Offered::Composite(..)) => DigestAnswer::Unknown,
+            None => DigestAnswer::Final(None),
         }
     }
 }
