@@ -524,3 +524,22 @@ for path in paths:
     running.wait()?.expect_status(exit::OK)?;
     machine.wait_until_idle()
 }
+
+#[test]
+fn a_program_reads_600_files_with_a_limit_of_1024_descriptors_slow() -> anyhow::Result<()> {
+    let (count, size) = (600, 20 << 10);
+    let machine = Machine::new(Config::default(), shards(count, size))?;
+    let stall = machine.site.origin().server().faults().add(Machine::stall("*.bin"));
+    let limited = [&["prlimit", "--nofile=1024:1024"][..], &user::SETPRIV].concat();
+    let start = with_library(&machine).wrapped_by(limited);
+
+    let running = start.command(["sh", "-c", r#"cat "$MODEL_DIR"/*.bin | wc -c"#]).spawn()?;
+    wait_for_readers(&running, 1)?;
+    stall.remove();
+
+    let ended = running.wait()?;
+    let total = u64::try_from(count)? * size;
+    ensure!(ended.output.trim() == total.to_string(), "{}\n{}", ended.output, ended.log_text());
+    machine.wait_until_idle()?;
+    machine.site.verify_files()
+}

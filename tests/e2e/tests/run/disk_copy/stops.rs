@@ -437,6 +437,24 @@ fn a_killed_update_leaves_the_old_version_unless_the_user_asked_for_memory() -> 
 }
 
 #[test]
+fn an_update_that_a_user_takes_back_warns_of_no_link_below_run() -> anyhow::Result<()> {
+    let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
+    site.run(&site.start())?.expect_status(exit::OK)?;
+
+    site.publish("v2")?;
+    let _stall = site.machine.site.origin().server().faults().add(Machine::stall("*1-of*"));
+    // An agent links its model only if /run is a tmpfs.
+    let with_tmpfs =
+        ["unshare", "--mount", "sh", "-c", r#"mount -t tmpfs -o mode=755 none /run && exec "$0" "$@""#];
+    let start = site.script("true").wrapped_by([&with_tmpfs[..], &user::SETPRIV].concat());
+    let ended = site.run(&start)?;
+
+    ended.expect_event("earlier_version_restored", &[])?;
+    ensure!(!ended.log_text().contains("/run/ossc"), "{}", ended.log_text());
+    site.expect_stored("v1")
+}
+
+#[test]
 fn the_old_version_starts_after_a_power_loss_during_an_update_into_memory() -> anyhow::Result<()> {
     let site = Site::new(Dialect::Oss, SMALL_BYTES)?;
     let model_dir = site.machine.site.model_dir();
