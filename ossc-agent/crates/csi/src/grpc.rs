@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use self::http2::{Connection, Request};
+use self::http2::{Connection, GrpcRequest};
 
 /// Maximum length of an error message, in characters. Even after percent-encoding, such a message fits into one HTTP/2
 /// frame.
@@ -75,7 +75,7 @@ where
                 }
 
                 let requests = connection.receive(&buffer[..length]).map_err(io::Error::other)?;
-                for Request { stream, path, body } in requests {
+                for GrpcRequest { stream, path, body } in requests {
                     // Skip the prefix of a gRPC message: a compression flag, which must be 0, and four bytes of length.
                     let Some([0, _, _, _, _, message @ ..]) = body.get(..) else {
                         respond(&mut connection, stream, Err(Code::InvalidArgument.with("expected an uncompressed message")));

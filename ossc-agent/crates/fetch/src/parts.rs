@@ -120,7 +120,7 @@ impl PartPolicy {
 
 /// Why a block is fetched in parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum SplitReason {
     /// A reader waits for some of its slices.
     Reader,
     /// The block is one of the load's last blocks, or its request was preempted. The parts spread the block over
@@ -147,7 +147,7 @@ struct SplitBlock {
     rest: u128,
     /// Maximum size of a part that a reader waits for.
     part_bytes: u64,
-    purpose: Purpose,
+    reason: SplitReason,
     /// Number of parts in flight.
     running: u32,
     retries: u32,
@@ -225,21 +225,27 @@ impl Parts {
         if !scheduler.is_last_round() {
             return None;
         }
-        self.split(extent, scheduler.layout(extent.file)?, part_bytes, Purpose::Spread)
+        self.split(extent, scheduler.layout(extent.file)?, part_bytes, SplitReason::Spread)
     }
 
     /// Splits a block of a resumed load, like [`Self::split_last`].
     ///
     /// `part_bytes` is the size of the returned part. Other connections take further parts of their own request sizes.
     pub(super) fn split_resumed(&mut self, extent: &Extent, layout: Layout, part_bytes: u64) -> Option<Part> {
-        self.split(extent, layout, part_bytes, Purpose::Resume)
+        self.split(extent, layout, part_bytes, SplitReason::Resume)
     }
 
     /// Splits the block of `extent`, and returns the first part.
     ///
     /// Returns `None` if the extent has several blocks, if the block is already split, or if any block has failed in
     /// parts before.
-    fn split(&mut self, extent: &Extent, layout: Layout, part_bytes: u64, purpose: Purpose) -> Option<Part> {
+    fn split(
+        &mut self,
+        extent: &Extent,
+        layout: Layout,
+        part_bytes: u64,
+        reason: SplitReason,
+    ) -> Option<Part> {
         let file = extent.file;
         let block = BlockIndex(extent.blocks.start);
         if extent.blocks.len() != 1 || self.failures > 0 || self.position(file, block).is_some() {
@@ -247,7 +253,7 @@ impl Parts {
         }
 
         let mut split = SplitBlock::new((file, block, layout), part_bytes);
-        split.purpose = purpose;
+        split.reason = reason;
         split.claim();
 
         let part = split.take(Slices::Rest, part_bytes);
@@ -277,7 +283,7 @@ impl Parts {
         split.claim();
         // The slices before `from` have already arrived, so keep only the later slices.
         split.rest &= split.layout.slices_of(split.block, ByteRange::new(from, split.layout.size()));
-        split.purpose = Purpose::Spread;
+        split.reason = SplitReason::Spread;
         split.part_bytes = part_bytes;
         if split.is_idle() {
             return false;
@@ -320,10 +326,10 @@ impl Parts {
     /// Hands out the next part that no reader waits for, of about `request_bytes` bytes.
     pub(super) fn next_rest(&mut self, request_bytes: u64) -> Option<Part> {
         let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
-        let bytes = match split.purpose {
-            Purpose::Reader => request_bytes.max(2 * split.part_bytes),
-            Purpose::Spread => split.part_bytes,
-            Purpose::Resume => request_bytes,
+        let bytes = match split.reason {
+            SplitReason::Reader => request_bytes.max(2 * split.part_bytes),
+            SplitReason::Spread => split.part_bytes,
+            SplitReason::Resume => request_bytes,
         };
         Some(split.take(Slices::Rest, bytes))
     }
@@ -331,7 +337,7 @@ impl Parts {
     /// Hands out the next part of a block that [`Self::split_resumed`] has split. Within a block, the slices that
     /// readers wait for go first.
     pub(super) fn next_resumed(&mut self, request_bytes: u64) -> Option<Part> {
-        let mut resumed = self.blocks.iter_mut().filter(|split| split.purpose == Purpose::Resume);
+        let mut resumed = self.blocks.iter_mut().filter(|split| split.reason == SplitReason::Resume);
         let split = resumed.find(|split| split.awaited != 0 || split.rest != 0)?;
         let slices = if split.awaited == 0 { Slices::Rest } else { Slices::Awaited };
         Some(split.take(slices, request_bytes))
@@ -346,13 +352,13 @@ impl Parts {
             return false;
         }
 
-        let slices = match (split.purpose, split.is_claimed) {
-            (Purpose::Spread | Purpose::Resume, _) => &mut split.rest,
+        let slices = match (split.reason, split.is_claimed) {
+            (SplitReason::Spread | SplitReason::Resume, _) => &mut split.rest,
             // The part is a hedge. Without a retry, its reader would have to wait for the whole block.
-            (Purpose::Reader, false) => &mut split.awaited,
+            (SplitReason::Reader, false) => &mut split.awaited,
             // The block was split for a reader. The part is not retried, because `end` lets the caller queue the
             // whole block again.
-            (Purpose::Reader, true) => return false,
+            (SplitReason::Reader, true) => return false,
         };
 
         *slices |= split.layout.slices_of(part.block, part.range);
@@ -414,7 +420,7 @@ impl SplitBlock {
             awaited: 0,
             rest: 0,
             part_bytes,
-            purpose: Purpose::Reader,
+            reason: SplitReason::Reader,
             running: 0,
             retries: 0,
         }

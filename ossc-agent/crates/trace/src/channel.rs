@@ -25,10 +25,10 @@ use ossc_sys::unix_socket::{self, WhenFull};
 /// (execve(2)). JSON needs up to 4 bytes for each byte of an argument.
 const MAX_MESSAGE_BYTES: u32 = 32 << 20;
 
-/// A request to the tracer. The variants are listed in the order in which they are sent. The first three are answered
+/// What the tracer is to do. The variants are listed in the order in which they are sent. The first three are answered
 /// with [`Reply::Done`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(super) enum Instruction {
     /// Attach the eBPF programs.
     Attach(Box<Config>),
     /// Begin the trace. The message comes with one or two descriptors. The trace is written to the first descriptor,

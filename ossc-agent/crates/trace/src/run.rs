@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use nix::sys::prctl;
 
-use super::channel::{Channel, Reply, Request};
+use super::channel::{Channel, Instruction, Reply};
 use super::config::{Config, Format};
 use super::error::Error;
 use super::ready_command::ReadyCommand;
@@ -68,7 +68,7 @@ pub fn run(config: &Config, tracer: Tracer) -> Result<Outcome, Error> {
     runtime.block_on(trace(config, channel))
 }
 
-fn connect(tracer: Tracer) -> io::Result<Channel<Request, Reply>> {
+fn connect(tracer: Tracer) -> io::Result<Channel<Instruction, Reply>> {
     match tracer {
         Tracer::Connected(socket) => Channel::new(socket),
         Tracer::InProcess => {
@@ -81,9 +81,9 @@ fn connect(tracer: Tracer) -> io::Result<Channel<Request, Reply>> {
     }
 }
 
-async fn trace(config: &Config, mut tracer: Channel<Request, Reply>) -> Result<Outcome, Error> {
+async fn trace(config: &Config, mut tracer: Channel<Instruction, Reply>) -> Result<Outcome, Error> {
     // Wait until the tracer has attached its probes. The empty list says that no descriptors accompany the request.
-    tracer.send(&Request::Attach(Box::new(config.clone())), &[]);
+    tracer.send(&Instruction::Attach(Box::new(config.clone())), &[]);
     next_reply(&mut tracer).await?;
 
     // Signals are caught only from here on. Attaching the probes can take long, and during that time a signal should
@@ -108,7 +108,7 @@ async fn trace(config: &Config, mut tracer: Channel<Request, Reply>) -> Result<O
 
 /// Waits for the tracer's next message, and turns a reported failure into an error. No message is lost if the future is
 /// dropped early.
-async fn next_reply(tracer: &mut Channel<Request, Reply>) -> Result<Reply, Error> {
+async fn next_reply(tracer: &mut Channel<Instruction, Reply>) -> Result<Reply, Error> {
     match tracer.receive().await {
         Some((Reply::Failed { message, class }, _)) => Err(Error::Tracer { message, class }),
         Some((reply, _)) => Ok(reply),
@@ -119,10 +119,10 @@ async fn next_reply(tracer: &mut Channel<Request, Reply>) -> Result<Reply, Error
 /// Opens the output with the user's permissions, and sends it to the tracer, which then begins the trace.
 ///
 /// The first descriptor that is sent receives the trace. The second descriptor, if any, receives the summary.
-fn send_outputs(config: &Config, tracer: &Channel<Request, Reply>) -> Result<(), Error> {
+fn send_outputs(config: &Config, tracer: &Channel<Instruction, Reply>) -> Result<(), Error> {
     let stdout = io::stdout();
     let stderr = io::stderr();
-    let begin = |output_name| Request::Begin { output_name };
+    let begin = |output_name| Instruction::Begin { output_name };
 
     match (&config.output, config.format) {
         (Some(path), _) => {
@@ -139,10 +139,10 @@ fn send_outputs(config: &Config, tracer: &Channel<Request, Reply>) -> Result<(),
 
 /// Starts the program, if the user named one. The new process is paused until the tracer confirms that it is being
 /// traced.
-fn start_program(config: &Config, tracer: &mut Channel<Request, Reply>) -> Result<Program, Error> {
+fn start_program(config: &Config, tracer: &mut Channel<Instruction, Reply>) -> Result<Program, Error> {
     let Some(name) = config.command.first() else { return Ok(Program::None) };
     let watch = |pid| {
-        tracer.send(&Request::Watch(pid), &[]);
+        tracer.send(&Instruction::Watch(pid), &[]);
         // If the tracer has exited, the next receive reports that.
         tracer.receive_blocking();
     };
@@ -165,7 +165,7 @@ fn start_program(config: &Config, tracer: &mut Channel<Request, Reply>) -> Resul
 /// Tells the tracer what happens to the program, until the tracer finishes. Returns its last message.
 async fn supervise(
     config: &Config,
-    tracer: &mut Channel<Request, Reply>,
+    tracer: &mut Channel<Instruction, Reply>,
     program: &mut Program,
     signals: &mut Signals,
 ) -> Result<Reply, Error> {
@@ -177,16 +177,16 @@ async fn supervise(
             biased;
             caught = signals.next() => match program {
                 Program::Running(child) => child.forward_signal(caught.0),
-                _ if caught.is_shutdown() => tracer.send(&Request::Stop, &[]),
+                _ if caught.is_shutdown() => tracer.send(&Instruction::Stop, &[]),
                 _ => {}
             },
             status = program.exit() => {
                 *program = Program::Exited(status);
-                tracer.send(&Request::ProgramExited, &[]);
+                tracer.send(&Instruction::ProgramExited, &[]);
             }
             () = &mut ready, if !is_ready => {
                 is_ready = true;
-                tracer.send(&Request::CommandSucceeded, &[]);
+                tracer.send(&Instruction::CommandSucceeded, &[]);
             }
             reply = next_reply(tracer) => return reply,
         }

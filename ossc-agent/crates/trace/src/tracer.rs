@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::arrivals::Arrivals;
-use super::channel::{Channel, Reply, Request};
+use super::channel::{Channel, Instruction, Reply};
 use super::config::{Config, Format};
 use super::error::Error;
 use super::files::{self, TracedFile};
@@ -72,8 +72,10 @@ pub fn serve(socket: UnixStream) -> io::Result<()> {
 /// 1. `Attach`: attach the probes.
 /// 2. `Begin`: start the clock and the output.
 /// 3. `Watch`: trace this process. This request comes only if the caller starts a program.
-async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
-    let Some((Request::Attach(config), _)) = caller.receive().await else { return Err(Error::CallerExited) };
+async fn trace(caller: &mut Channel<Reply, Instruction>) -> Result<Reply, Error> {
+    let Some((Instruction::Attach(config), _)) = caller.receive().await else {
+        return Err(Error::CallerExited);
+    };
     let files = files::collect_files(&config.paths, config.has_target())?;
 
     let mut recorder = Recorder::new(&files, recorder::resolve_thread);
@@ -92,7 +94,9 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
     caller.send(&Reply::Done, &[]);
 
     if !config.command.is_empty() {
-        let Some((Request::Watch(pid), _)) = caller.receive().await else { return Err(Error::CallerExited) };
+        let Some((Instruction::Watch(pid), _)) = caller.receive().await else {
+            return Err(Error::CallerExited);
+        };
         lock(&recorder).timeline.started_pid = Some(pid);
         watch_program(&probes, pid);
         caller.send(&Reply::Done, &[]);
@@ -113,12 +117,12 @@ async fn trace(caller: &mut Channel<Reply, Request>) -> Result<Reply, Error> {
 
 /// Receives the descriptors of the output files from the caller, starts the trace's clock, and writes the header.
 async fn begin(
-    caller: &mut Channel<Reply, Request>,
+    caller: &mut Channel<Reply, Instruction>,
     config: &Config,
     files: Vec<TracedFile>,
     recorder: &Mutex<Recorder>,
 ) -> Result<TraceOutput, Error> {
-    let Some((Request::Begin { output_name }, descriptors)) = caller.receive().await else {
+    let Some((Instruction::Begin { output_name }, descriptors)) = caller.receive().await else {
         return Err(Error::CallerExited);
     };
     // The first descriptor is for the trace. An optional second descriptor is for the summary.
@@ -188,7 +192,11 @@ struct Session<'a> {
 impl Session<'_> {
     /// Writes the recorded accesses until the trace ends, and returns why it ended. If the program is still starting,
     /// `finish` also records this reason as the end of the start.
-    async fn record(&mut self, caller: &mut Channel<Reply, Request>, probes: &Probes) -> Result<End, Error> {
+    async fn record(
+        &mut self,
+        caller: &mut Channel<Reply, Instruction>,
+        probes: &Probes,
+    ) -> Result<End, Error> {
         let config = self.config;
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -204,10 +212,10 @@ impl Session<'_> {
                 biased;
                 request = caller.receive() => match request {
                     // With `follow`, the trace continues for the processes that the program leaves behind.
-                    Some((Request::ProgramExited, _)) if config.follow => is_program_running = false,
-                    Some((Request::ProgramExited, _)) => return Ok(End::Exited),
-                    Some((Request::CommandSucceeded, _)) => return Ok(End::Command),
-                    Some((Request::Stop, _)) => return Ok(End::Stopped),
+                    Some((Instruction::ProgramExited, _)) if config.follow => is_program_running = false,
+                    Some((Instruction::ProgramExited, _)) => return Ok(End::Exited),
+                    Some((Instruction::CommandSucceeded, _)) => return Ok(End::Command),
+                    Some((Instruction::Stop, _)) => return Ok(End::Stopped),
                     _ => return Err(Error::CallerExited),
                 },
                 () = &mut time_limit => return Ok(End::Stopped),

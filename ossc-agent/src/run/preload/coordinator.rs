@@ -28,7 +28,7 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 
 use self::launcher::is_closed;
 use self::model::{Answer, Model};
-use self::request::{NoRequest, Request};
+use self::request::{AccessRequest, NoRequest};
 use super::connector::{Settings, StartLog, without_library};
 use crate::run::caller::Caller;
 use crate::run::program;
@@ -176,7 +176,7 @@ impl Coordinator {
     }
 
     fn answer(&mut self, connection: OwnedFd) -> io::Result<Next> {
-        let request = match Request::receive(connection.as_fd()) {
+        let request = match AccessRequest::receive(connection.as_fd()) {
             Ok(request) => request,
             Err(NoRequest::Silence) => return Ok(Next::Serve),
             Err(NoRequest::OtherProtocol) => {

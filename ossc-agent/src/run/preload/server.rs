@@ -189,14 +189,14 @@ impl Drop for HeldReader {
 }
 
 /// A request of the library.
-struct Request<'a> {
+struct FileRequest<'a> {
     /// The name under which the incomplete file is kept in the state directory.
     name: &'a [u8],
     /// `None` if the library only asks where the file is.
     range: Option<ByteRange>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> FileRequest<'a> {
     /// A message consists of an offset and a length of 8 bytes each, and the name.
     fn parse(message: &'a [u8]) -> Option<Self> {
         let (offset, rest) = message.split_first_chunk()?;
@@ -296,7 +296,7 @@ impl Server {
     }
 
     fn answer_library(&self, socket: OwnedFd, request: &[u8]) {
-        let Some(request) = Request::parse(request) else { return };
+        let Some(request) = FileRequest::parse(request) else { return };
         let Some(file) = find(&self.by_name, request.name) else {
             return reply(&socket, FAILED);
         };

@@ -51,9 +51,9 @@ const PRIORITY: u8 = 0x20;
 /// Length of the extra fields that a frame has if its flag [`PRIORITY`] is set.
 const PRIORITY_BYTES: usize = 5;
 
-/// A complete request.
+/// The complete request of one gRPC call.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Request {
+pub(crate) struct GrpcRequest {
     pub(crate) stream: u32,
     pub(crate) path: String,
     pub(crate) body: Vec<u8>,
@@ -70,7 +70,7 @@ pub(crate) struct Connection {
     /// Fragments of an incomplete header block.
     header_block: Vec<u8>,
     /// The requests whose bodies are still arriving, by stream identifier.
-    incomplete: HashMap<u32, Request>,
+    incomplete: HashMap<u32, GrpcRequest>,
     decoder: Decoder<'static>,
     encoder: Encoder<'static>,
 }
@@ -96,7 +96,7 @@ impl Connection {
 
     /// Consumes bytes from the client, and returns the requests that they complete. After an error the connection must
     /// be closed.
-    pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<Request>, &'static str> {
+    pub(crate) fn receive(&mut self, bytes: &[u8]) -> Result<Vec<GrpcRequest>, &'static str> {
         let mut input = std::mem::take(&mut self.input);
         input.extend(bytes);
         let mut rest = &input[..];
@@ -137,7 +137,7 @@ impl Connection {
         flags: u8,
         stream: u32,
         payload: &[u8],
-    ) -> Result<Option<Request>, &'static str> {
+    ) -> Result<Option<GrpcRequest>, &'static str> {
         match kind {
             SETTINGS if flags & ACK == 0 => self.send(SETTINGS, ACK, WHOLE_CONNECTION, &[]),
             PING if flags & ACK == 0 => self.send(PING, ACK, WHOLE_CONNECTION, payload),
@@ -174,13 +174,18 @@ impl Connection {
                 }
             });
             decoded.map_err(|_| "a header block is invalid")?;
-            self.incomplete.insert(stream, Request { stream, path, body: Vec::new() });
+            self.incomplete.insert(stream, GrpcRequest { stream, path, body: Vec::new() });
         }
         Ok(())
     }
 
     /// Appends a DATA frame to its request's body. Returns the request if the frame is the last one.
-    fn on_data(&mut self, flags: u8, stream: u32, payload: &[u8]) -> Result<Option<Request>, &'static str> {
+    fn on_data(
+        &mut self,
+        flags: u8,
+        stream: u32,
+        payload: &[u8],
+    ) -> Result<Option<GrpcRequest>, &'static str> {
         let request = self.incomplete.get_mut(&stream).ok_or("data of an unknown stream")?;
         request.body.extend(unpadded(flags, payload)?);
         if request.body.len() > MAX_BODY_BYTES {
@@ -283,7 +288,7 @@ mod tests {
             let mut connection = Connection::new();
             let requests: Vec<_> =
                 bytes.concat().chunks(piece).flat_map(|bytes| connection.receive(bytes).unwrap()).collect();
-            assert_eq!(requests, [Request { stream: 1, path: "/".to_owned(), body: b"abc".to_vec() }]);
+            assert_eq!(requests, [GrpcRequest { stream: 1, path: "/".to_owned(), body: b"abc".to_vec() }]);
             assert_eq!(connection.take_output(), answers.concat());
         }
     }

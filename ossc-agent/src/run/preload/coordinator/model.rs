@@ -22,7 +22,7 @@ use std::process::Command;
 
 use super::comparison::{Difference, compare};
 use super::launcher::{self, Launched, is_closed, stop_children};
-use super::request::{Access, Request};
+use super::request::{Access, AccessRequest};
 use super::users::{Usage, Users};
 use crate::run::preload::connector::Settings;
 use ossc_base::env_vars::internal::OSSC_RUN_VERSION;
@@ -120,7 +120,11 @@ impl Model {
     /// Provides the files that a request needs, and returns the answer for its sender.
     ///
     /// Blocks until the sender may continue, the load has failed to start, or the sender has closed its `connection`.
-    pub(super) fn provide(&mut self, request: &Request, connection: BorrowedFd<'_>) -> io::Result<Answer> {
+    pub(super) fn provide(
+        &mut self,
+        request: &AccessRequest,
+        connection: BorrowedFd<'_>,
+    ) -> io::Result<Answer> {
         // If the sender has executed another program since its last request, its earlier use of the model is forgotten.
         self.users.notice_exec(request.pid(), request.program_id);
         self.forget_ended_users();
@@ -161,7 +165,7 @@ impl Model {
     }
 
     /// Decides what has to happen before the sender of a request continues.
-    fn choose(&mut self, request: &Request) -> Action {
+    fn choose(&mut self, request: &AccessRequest) -> Action {
         if request.access == Access::Open && self.users.has_opened(request.pid()) {
             return Action::Nothing;
         }
@@ -196,7 +200,7 @@ impl Model {
     }
 
     /// Continues [`Self::choose`] for a tree in which no process keeps the version.
-    fn choose_for_new_start(&mut self, request: &Request, is_served: bool) -> Action {
+    fn choose_for_new_start(&mut self, request: &AccessRequest, is_served: bool) -> Action {
         // A new start ends the pass over the weights. A listing does not, because a shell may list the folder before it
         // starts each worker.
         if request.access != Access::List {
@@ -273,7 +277,7 @@ impl Model {
     /// The first weight file that a process opens tells such a worker from a restart. For example, suppose that earlier
     /// processes began with shards 1 and 2. A process that begins with shard 3 continues their work, and needs their
     /// version. A process that begins with shard 1 again is a restart, and may get a newer version.
-    fn version_of_unfinished_pass(&self, request: &Request) -> Option<String> {
+    fn version_of_unfinished_pass(&self, request: &AccessRequest) -> Option<String> {
         let pass = self.pass.as_ref()?;
         if self.users.is_empty() {
             return None;
@@ -288,7 +292,7 @@ impl Model {
     ///
     /// Listing a directory that another user has loaded counts as a look, too. Otherwise root's listing would start an
     /// update, which would make the directory inaccessible to the engine's user.
-    fn only_examines(&self, request: &Request) -> bool {
+    fn only_examines(&self, request: &AccessRequest) -> bool {
         let has_other_owner = || {
             let state = self.model_dir.join(STATE_DIR).metadata();
             state.is_ok_and(|state| state.uid() != request.sender.uid())
@@ -320,7 +324,7 @@ impl Model {
     }
 
     /// Records what the sender of a request does. Returns the lock for a process that opens weights.
-    fn record_usage(&mut self, request: &Request) -> Option<VersionLock> {
+    fn record_usage(&mut self, request: &AccessRequest) -> Option<VersionLock> {
         let start = self.start.as_ref()?;
         let size = start.files.get(&request.name).copied();
         // The list of files is empty if another user has loaded them and this user cannot read the records. Any name
@@ -359,7 +363,7 @@ impl Model {
     fn repeat(
         &mut self,
         version: String,
-        request: &Request,
+        request: &AccessRequest,
         connection: BorrowedFd<'_>,
     ) -> io::Result<Option<u8>> {
         // If another tree has already loaded the whole model, the launcher need not list the source again.
@@ -389,7 +393,7 @@ impl Model {
     fn update(
         &mut self,
         keeps_edits: bool,
-        request: &Request,
+        request: &AccessRequest,
         connection: BorrowedFd<'_>,
     ) -> io::Result<Option<u8>> {
         let mut options = vec![medium_option(request)];
@@ -433,7 +437,7 @@ impl Model {
 
 impl Start {
     /// Whether each file exists, or has a placeholder at which the sender can wait.
-    fn serves(&self, request: &Request, model_dir: &Path) -> bool {
+    fn serves(&self, request: &AccessRequest, model_dir: &Path) -> bool {
         // A downloader keeps running after its update has failed, so the directory's lock is checked, too.
         let has_downloader = self.downloader.as_ref().is_some_and(|socket| !is_closed(socket));
         let can_wait = has_downloader && ossc_modeldir::is_locked(model_dir) && !request.loses_library();
@@ -461,6 +465,6 @@ fn is_present(model_dir: &Path, name: &str, accepts_placeholder: bool) -> bool {
 ///
 /// Only a process with the library can read a model from memory. A program that sudo starts loses the library, because
 /// sudo removes `LD_PRELOAD`.
-fn medium_option(request: &Request) -> &'static str {
+fn medium_option(request: &AccessRequest) -> &'static str {
     if request.loses_library() { "--on-disk" } else { "--in-memory" }
 }

@@ -42,7 +42,7 @@ pub(super) enum Access {
 
 /// A process's request for permission to continue with an access.
 #[derive(Clone)]
-pub(super) struct Request {
+pub(super) struct AccessRequest {
     pub(super) access: Access,
     /// A number that changes when the process executes another program.
     pub(super) program_id: u64,
@@ -62,7 +62,7 @@ pub(super) enum NoRequest {
     OtherProtocol,
 }
 
-impl Request {
+impl AccessRequest {
     /// Receives one request.
     pub(super) fn receive(connection: BorrowedFd<'_>) -> Result<Self, NoRequest> {
         let mut buffer = [0; MAX_BYTES];
