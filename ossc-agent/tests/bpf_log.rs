@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use ossc_base::{AccessKind, FileId};
-use ossc_bpf::{Config, ProbeEvent, Probes, Targets};
+use ossc_bpf::{ProbeConfig, ProbeEvent, Probes, Targets};
 
 /// Maximum time until an access of the reader is reported.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -42,7 +42,7 @@ fn the_programs_log_through_tracing() {
             sender.send(access).unwrap_or(());
         }
     };
-    let probes = Probes::start(&Config::new(Targets::AllProcesses), sink).unwrap();
+    let probes = Probes::start(&ProbeConfig::new(Targets::AllProcesses), sink).unwrap();
     probes.watch(File::open(file.path()).unwrap(), FileId(77)).unwrap();
 
     let mut reader = Command::new("cat").arg(file.path()).stdout(Stdio::null()).spawn().unwrap();

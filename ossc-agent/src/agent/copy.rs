@@ -219,7 +219,7 @@ fn open_copy(directory: &Path, locations: Vec<Location>, model: &ModelFiles) -> 
         return Err(why.into());
     }
 
-    let config = ossc_modeldir::Config { model_dir: PathBuf::from(directory), block_size };
+    let config = ossc_modeldir::DirConfig { model_dir: PathBuf::from(directory), block_size };
     Ok(ModelFiles::open_with(&config, objects, StartOptions { locations, ..StartOptions::default() })?)
 }
 

@@ -52,7 +52,7 @@ pub fn create(config: &Config, key: &Path, out: &Path) -> Result<ManifestSummary
     // Use the same default block size as a load does.
     let block_size = config.files.block_size.unwrap_or_else(|| BlockSize::for_model(total));
     let mut manifest = Manifest {
-        bucket: config.sources.first().map(ossc_origin::Config::bucket_id).unwrap_or_default(),
+        bucket: config.sources.first().map(ossc_origin::SourceConfig::bucket_id).unwrap_or_default(),
         objects: Vec::new(),
     };
 

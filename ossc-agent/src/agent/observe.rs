@@ -87,7 +87,7 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     let cgroup_paths = target_filter::observable_cgroups(named);
     // The cgroups may not exist yet, so only reserve room for them. `poll_cgroups` adds each one later.
     let probe_config =
-        ossc_bpf::Config { late_cgroups: cgroup_paths.len(), ..ossc_bpf::Config::new(targets) };
+        ossc_bpf::ProbeConfig { late_cgroups: cgroup_paths.len(), ..ossc_bpf::ProbeConfig::new(targets) };
 
     // Use a new thread, because the threads of the async runtime lack the capabilities for loading eBPF programs.
     let (sender, attaching) = oneshot::channel();
@@ -120,7 +120,7 @@ pub(super) fn start(config: &Config) -> ProbeSession {
 
 /// Attaches the probes, waits until [`ProbeSession::watch`] sends the model's files, and adds these files to the
 /// probes. Returns `None` if the probes cannot be attached, or if the load ended.
-fn attach(config: &ossc_bpf::Config, observed_receiver: &mpsc::Receiver<Observed>) -> Option<Probes> {
+fn attach(config: &ossc_bpf::ProbeConfig, observed_receiver: &mpsc::Receiver<Observed>) -> Option<Probes> {
     // The probes need their event handler, `sink`, before the files exist. So the handler finds the files in this cell,
     // and drops events until the cell is filled below.
     let observed = Arc::new(OnceLock::<Observed>::new());
@@ -303,7 +303,7 @@ mod tests {
     fn probes_finish_when_all_blocks_are_touched_or_none_is_new_for_long() {
         // Without targets, only the probes that every session needs are attached.
         let targets = ossc_bpf::Targets::Selected { pids: Vec::new(), cgroups: Vec::new() };
-        let probes = Probes::start(&ossc_bpf::Config::new(targets), drop).unwrap();
+        let probes = Probes::start(&ossc_bpf::ProbeConfig::new(targets), drop).unwrap();
         let mut session = ProbeSession::new(Some(probes));
         let start = session.last_new_touch;
         let at = |seconds| start + Duration::from_secs(seconds);

@@ -196,7 +196,7 @@ pub fn verify(spec: &LoadSpec, deep: bool, on_read: impl Fn(&Object)) -> Result<
     Ok(Report {
         status: files.iter().map(|file| file.status).max().unwrap_or(Status::Ok),
         oss_path: spec.url(),
-        from: spec.sources.iter().map(ossc_origin::Config::url).collect(),
+        from: spec.sources.iter().map(ossc_origin::SourceConfig::url).collect(),
         model_dir: model_dir.clone(),
         deep,
         files,

@@ -21,7 +21,7 @@ use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 use ossc_config::{LogFormat, LogLevel};
 use ossc_sys::command::shell_status;
 use ossc_sys::privileges::{self, Capability};
-use ossc_trace::{Config, Format, Tracer};
+use ossc_trace::{Format, TraceConfig, Tracer};
 
 /// Arguments of `ossc-agent trace`.
 ///
@@ -109,7 +109,7 @@ impl Trace {
             return Exit::USAGE;
         }
 
-        let config = Config {
+        let config = TraceConfig {
             top: self.top && is_on_terminal && self.format == Format::Text,
             pids: self.pids,
             cgroups: self.cgroups,

@@ -15,7 +15,7 @@ use super::sources::oss::codes::PROVIDER;
 use super::sources::{azure, huggingface, modelscope, oci, oss, s3};
 use super::xet::decoder::Decoder;
 use super::xet::reconstruction::{self, Term};
-use super::{AZURE, Config, CredentialSource, Location, SettingError, Settings, Variables};
+use super::{AZURE, CredentialSource, Location, SettingError, Settings, SourceConfig, Variables};
 use ossc_base::{ByteRange, ETag, Object};
 use ossc_http::authority::Authority;
 use ossc_http::uri;
@@ -257,7 +257,7 @@ fn cloud_settings(bytes: &[u8]) {
         _ => Location::in_bucket("models/m/"),
     };
     let Location { bucket, prefix, endpoint, .. } = location.clone();
-    let mut config = Config {
+    let mut config = SourceConfig {
         kind: &AZURE,
         revision: None,
         endpoint: endpoint.unwrap_or_default(),

@@ -18,7 +18,7 @@ use std::thread;
 use aya::Ebpf;
 use aya::programs::{Program, ProgramError, RawTracePoint, TracePoint};
 
-use super::{Config, FaultProbeMode, MissingFeature, ProbeSummary, ReadProbeMode, Targets};
+use super::{FaultProbeMode, MissingFeature, ProbeConfig, ProbeSummary, ReadProbeMode, Targets};
 use ossc_base::error_chain;
 
 /// The loaded programs. Dropping this value detaches them.
@@ -189,7 +189,7 @@ impl AttachedProbes {
     /// Attaches the probes that every trace needs, as far as this machine supports them.
     pub(super) fn new(
         programs: Ebpf,
-        config: &Config,
+        config: &ProbeConfig,
         layout: Result<(), String>,
         summary: ProbeSummary,
     ) -> Self {

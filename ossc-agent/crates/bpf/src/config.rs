@@ -45,7 +45,7 @@ pub enum FaultProbeMode {
 
 /// Settings of the probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
+pub struct ProbeConfig {
     /// Processes whose accesses are reported.
     pub targets: Targets,
     /// How many cgroups can be added to the targets later, with [`Probes::set_cgroup`](super::Probes::set_cgroup).
@@ -65,7 +65,7 @@ pub struct Config {
     pub starts: bool,
 }
 
-impl Config {
+impl ProbeConfig {
     /// Returns the minimal settings, which report only which bytes are accessed, and in which order.
     #[must_use]
     pub fn new(targets: Targets) -> Self {

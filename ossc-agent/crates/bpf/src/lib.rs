@@ -39,7 +39,7 @@ mod tests;
 
 pub use probes::{MAX_WATCHED_FILES, Probes};
 
-pub use config::{Config, FaultProbeMode, ReadProbeMode, Targets};
+pub use config::{FaultProbeMode, ProbeConfig, ReadProbeMode, Targets};
 pub use error::Error;
 pub use event::{HoleSearch, ProbeEvent, Stall};
 pub use fanotify_marks::PermissionMarks;

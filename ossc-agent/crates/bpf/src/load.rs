@@ -20,7 +20,7 @@ use ossc_common::{CGROUPS_MAX, Offsets, Settings, SystemCalls, THREADS_MAX};
 use tracing::level_filters::LevelFilter;
 
 use super::consumer::Logger;
-use super::{Config, Error, ProbeSummary, Targets, inode};
+use super::{Error, ProbeConfig, ProbeSummary, Targets, inode};
 use ossc_sys::pages::page_size;
 use ossc_sys::{procfs, seccomp};
 
@@ -39,7 +39,7 @@ static LOG_DEBUG: u8 = aya_log::Level::Debug as u8;
 /// Creates the maps and sets the constants for this configuration. `offsets` locates the members of kernel structures,
 /// and is `None` if they are unknown. Features that this machine lacks are added to `summary`.
 pub(super) fn load(
-    config: &Config,
+    config: &ProbeConfig,
     offsets: Option<&Offsets>,
     summary: &mut ProbeSummary,
 ) -> Result<Ebpf, Error> {

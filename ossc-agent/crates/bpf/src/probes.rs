@@ -19,7 +19,7 @@ use super::attach::AttachedProbes;
 use super::consumer::Consumer;
 use super::targets::{MappedRangeMap, TargetMap};
 use super::{
-    Config, Error, Lockdown, ProbeEvent, ProbeSummary, Targets, btf, inode, load, mapping_table, targets,
+    Error, Lockdown, ProbeConfig, ProbeEvent, ProbeSummary, Targets, btf, inode, load, mapping_table, targets,
 };
 use ossc_base::{FileId, lock};
 use ossc_common::{Inode, LOSSES, WATCHED_MAX};
@@ -58,7 +58,7 @@ impl Probes {
     ///
     /// # Errors
     /// The kernel refuses BPF altogether ([`Error::is_unsupported`]), or a target does not exist.
-    pub fn start(config: &Config, sink: impl FnMut(ProbeEvent) + Send + 'static) -> Result<Self, Error> {
+    pub fn start(config: &ProbeConfig, sink: impl FnMut(ProbeEvent) + Send + 'static) -> Result<Self, Error> {
         if Lockdown::read() == Lockdown::Confidentiality {
             return Err(Error::LockedDown);
         }
@@ -196,7 +196,7 @@ impl Probes {
 
     /// Adds the processes in a cgroup and in its descendants to the targets.
     ///
-    /// The programs have [`Config::late_cgroups`] numbered slots for cgroups that are added after they were loaded.
+    /// The programs have [`ProbeConfig::late_cgroups`] numbered slots for cgroups that are added after they were loaded.
     /// `slot` must be less than that number. The cgroup replaces any cgroup that was in the slot.
     ///
     /// # Errors

@@ -101,7 +101,7 @@ fn start(targets: Targets) -> (Probes, Receiver<Access>) {
         ProbeEvent::Access(access) => sender.send(access).unwrap_or(()),
         other => panic!("unexpected event {other:?}"),
     };
-    let probes = Probes::start(&Config::new(targets), sink).unwrap();
+    let probes = Probes::start(&ProbeConfig::new(targets), sink).unwrap();
     assert_eq!(probes.summary().missing, [], "every probe is attached on the kernels tests run on");
     (probes, seen)
 }
@@ -281,7 +281,7 @@ fn an_agent_in_its_own_pid_namespace_is_not_traced() {
             sender.send(access.file).ok();
         }
     };
-    let probes = Probes::start(&Config::new(Targets::AllProcesses), sink).unwrap();
+    let probes = Probes::start(&ProbeConfig::new(Targets::AllProcesses), sink).unwrap();
     assert_eq!(probes.summary().missing.len(), 1, "only the process ids are missing");
     read_by_agent.watch(&probes, 1);
     read_by_other.watch(&probes, 2);
@@ -323,7 +323,7 @@ fn a_cgroup_stands_for_its_processes_and_those_below() {
 #[test]
 fn wrong_targets_are_refused_by_name() {
     let message = |targets| {
-        let error = Probes::start(&Config::new(targets), drop).err().unwrap();
+        let error = Probes::start(&ProbeConfig::new(targets), drop).err().unwrap();
         assert!(!error.is_unsupported());
         error.to_string()
     };

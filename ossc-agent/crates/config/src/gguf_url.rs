@@ -55,12 +55,12 @@ impl SeriesNames {
 ///
 /// `ossc-agent run` downloads the returned source, and `ossc-agent verify` compares the local copy with it.
 #[must_use]
-pub fn whole_series(source: &ossc_origin::Config) -> Option<ossc_origin::Config> {
+pub fn whole_series(source: &ossc_origin::SourceConfig) -> Option<ossc_origin::SourceConfig> {
     // Cut off the file's name, and keep everything up to and including the last slash.
     let folder = source.prefix.trim_end_matches(|letter| letter != '/');
     let SeriesNames { series, pattern } = SeriesNames::of(&source.prefix[folder.len()..])?;
 
-    Some(ossc_origin::Config {
+    Some(ossc_origin::SourceConfig {
         prefix: folder.to_owned(),
         series: Some(series),
         include: vec![pattern],

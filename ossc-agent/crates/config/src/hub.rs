@@ -101,7 +101,7 @@ fn sets_to_true(command: &[OsString], name: &str) -> bool {
 }
 
 /// Whether `env` forbids requests to the hub of this source, with a variable such as `HF_HUB_OFFLINE`.
-pub(super) fn is_offline(source: &ossc_origin::Config, env: &Environment) -> bool {
+pub(super) fn is_offline(source: &ossc_origin::SourceConfig, env: &Environment) -> bool {
     let mut variables = source.kind.hub.iter().flat_map(|clients| clients.offline_variables);
     variables.any(|name| env.get_bool(name) == Some(true))
 }
@@ -110,7 +110,7 @@ pub(super) fn is_offline(source: &ossc_origin::Config, env: &Environment) -> boo
 ///
 /// For example, the path `onnx` with the pattern `*.json` becomes the pattern `onnx/*.json`. If the path stayed the
 /// source's prefix, the load would strip it from the file names. In the cache, the files must keep their full paths.
-fn prefix_to_patterns(source: &mut ossc_origin::Config) {
+fn prefix_to_patterns(source: &mut ossc_origin::SourceConfig) {
     let subpath = std::mem::take(&mut source.prefix);
     let subpath = subpath.trim_end_matches('/');
     if subpath.is_empty() {

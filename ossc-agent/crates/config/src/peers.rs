@@ -1,4 +1,4 @@
-//! Validates the settings for sharing blocks with other nodes, and builds a `peer::Config`.
+//! Validates the settings for sharing blocks with other nodes, and builds a `peer::PeerConfig`.
 //!
 //! Sharing lets [peers](ossc_peer) fetch a model's blocks from each other instead of from the store. A node first
 //! contacts the seeds in its settings.
@@ -13,7 +13,7 @@ use super::peer_flags::PeerFlags;
 use super::{Environment, Error, Flags};
 use ossc_base::{Nic, env_vars};
 use ossc_origin::Secret;
-use ossc_peer::{Config, DEFAULT_PORT, ManifestFiles, Name, Security, TestHooks, TlsFiles};
+use ossc_peer::{DEFAULT_PORT, ManifestFiles, Name, PeerConfig, Security, TestHooks, TlsFiles};
 
 /// The default number of blocks that are sent to peers at a time. It allows eight peers to receive two blocks each.
 ///
@@ -49,7 +49,7 @@ pub(super) fn resolve(
     env: &Environment,
     sources: &[Nic],
     first_node: Option<&str>,
-) -> Result<Config, Error> {
+) -> Result<PeerConfig, Error> {
     let default_port = settings.peers_listen.map_or(DEFAULT_PORT, |listen| listen.port());
     let mut seeds = seeds(&settings.seeds, default_port)?;
     // Without `--peers-listen`, this node listens on the first seed's port, because all nodes are expected to have the
@@ -77,7 +77,7 @@ pub(super) fn resolve(
     let optional_name = |setting, text: Option<&str>| text.map(|text| parse_name(setting, text)).transpose();
     let key = env.get(env_vars::OSSC_PEERS_KEY).map(|key| Security::Key(Secret::new(key)));
 
-    Ok(Config {
+    Ok(PeerConfig {
         listen,
         // Without `--peers-listen`, the node detects its own address.
         is_automatic: settings.peers_listen.is_none(),

@@ -237,7 +237,7 @@ struct Placement {
 fn place_model(
     flags: &Flags,
     merged: &Merged,
-    sources: &[ossc_origin::Config],
+    sources: &[ossc_origin::SourceConfig],
     engine_env: &Environment,
 ) -> Result<Placement, Error> {
     let Merged { settings, program, .. } = merged;
@@ -346,7 +346,7 @@ fn load_spec(
 
     let mut spec = LoadSpec {
         sources,
-        files: ossc_modeldir::Config { model_dir: model_dir.clone().unwrap_or_default(), block_size },
+        files: ossc_modeldir::DirConfig { model_dir: model_dir.clone().unwrap_or_default(), block_size },
         peers: for_first_model(peers, flags),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
@@ -469,11 +469,15 @@ fn agent_settings(settings: &Flags, env: &Environment, client: HubClient) -> Res
 }
 
 /// Warnings about sources whose requests are anonymous although the user may expect otherwise.
-fn anonymous_warnings(sources: &[ossc_origin::Config], merged: &Merged, env: &Environment) -> Vec<String> {
+fn anonymous_warnings(
+    sources: &[ossc_origin::SourceConfig],
+    merged: &Merged,
+    env: &Environment,
+) -> Vec<String> {
     let mut warnings = Vec::new();
     let lacks_key_settings = merged.settings.credentials.is_none()
         && ["OSS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID"].iter().all(|name| env.get_raw(name).is_none());
-    let has_no_keys = |source: &ossc_origin::Config| {
+    let has_no_keys = |source: &ossc_origin::SourceConfig| {
         !source.is_hub()
             && source.path().is_none()
             && matches!(source.credentials, CredentialSource::Anonymous)
@@ -551,7 +555,7 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 /// # Errors
 /// If a setting is invalid, or if the configuration file is missing or invalid. Without the file, it is unknown whether
 /// the file names a model.
-pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::Config>, Error> {
+pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::PeerConfig>, Error> {
     if flags.peers.seeds.is_empty() && env.get(env_vars::OSSC_PEERS).is_none() {
         return Ok(None);
     }
@@ -692,8 +696,9 @@ fn config_warnings(env: &Environment, Merged { settings, unknown, .. }: &Merged)
 }
 
 /// Builds the settings for fetching the model's bytes. `is_volume` says that the load fills a Kubernetes volume.
-fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error> {
-    let mut config = ossc_fetch::Config { nics: settings.nics.clone(), ..ossc_fetch::Config::default() };
+fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::FetchConfig, Error> {
+    let mut config =
+        ossc_fetch::FetchConfig { nics: settings.nics.clone(), ..ossc_fetch::FetchConfig::default() };
     config.has_copy = settings.copy_dir.is_some();
     if is_volume {
         // A pod's mount starts the load, so the readers are there from the beginning.
@@ -735,7 +740,7 @@ fn fetch(settings: &Flags, is_volume: bool) -> Result<ossc_fetch::Config, Error>
 /// So the pause itself must be short.
 ///
 /// The additional tries let a request outlast an outage, so that the bytes of its unfinished blocks are not lost.
-fn shorten_retry_pauses(config: &mut ossc_fetch::Config, settings: &Flags) {
+fn shorten_retry_pauses(config: &mut ossc_fetch::FetchConfig, settings: &Flags) {
     if settings.request_tries.is_none() {
         config.tries = CLIENT_TRIES;
     }

@@ -23,7 +23,7 @@ pub(super) fn check(
     request_timeout: Duration,
     is_profile_flag: bool,
     warnings: &mut Vec<String>,
-) -> Result<ossc_origin::Config, Error> {
+) -> Result<ossc_origin::SourceConfig, Error> {
     let url = settings.from.first().ok_or(SettingError::Missing {
         what: "model path",
         flag: "--from (hf://ORG/NAME, oss://BUCKET/PREFIX/) or --oss-path",
@@ -33,7 +33,7 @@ pub(super) fn check(
     let SourceUrl { kind, location } = source_url::parse(url)?;
 
     // Several fields start out empty or anonymous. `kind.configure` below fills in those that apply to the kind.
-    let mut config = ossc_origin::Config {
+    let mut config = ossc_origin::SourceConfig {
         kind,
         revision: location.revision.clone(),
         endpoint: settings.endpoint.clone().unwrap_or_default(),

@@ -252,7 +252,7 @@ fn tries_alone_limit_the_wait_of_readers_too() {
     let timeout = |json| {
         with_file(json, Flags::default(), &Environment::from(base_env())).unwrap().fetch.reader_timeout
     };
-    assert_eq!(timeout("{}"), ossc_fetch::Config::default().reader_timeout);
+    assert_eq!(timeout("{}"), ossc_fetch::FetchConfig::default().reader_timeout);
     assert_eq!(timeout(r#"{"requestTries": 3}"#), None);
     assert_eq!(
         timeout(r#"{"requestTries": 3, "readerTimeoutSec": 60}"#),

@@ -113,7 +113,7 @@ impl UrlCache {
     ///
     /// Each folder name ends with a hash, so that different users, servers and similar URLs never share a folder.
     pub(crate) fn of(
-        source: &ossc_origin::Config,
+        source: &ossc_origin::SourceConfig,
         weights: &Weights,
         env: &Environment,
     ) -> Result<Self, Error> {
@@ -131,7 +131,7 @@ impl UrlCache {
         });
 
         let prefix_of = |weights: &Weights| {
-            let ossc_origin::Config { include, exclude, .. } = source;
+            let ossc_origin::SourceConfig { include, exclude, .. } = source;
             // `--include` replaces the choice of the engine.
             let weights = if include.is_empty() { Some(weights) } else { None };
             let choice = xxh3_64(format!("{endpoint} {url} {weights:?} {include:?} {exclude:?}").as_bytes());

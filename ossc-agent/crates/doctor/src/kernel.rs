@@ -181,7 +181,7 @@ fn check_kernel_lock(dir: &Path) -> Check {
 
 /// Attaches the probes as a test, and reports each feature that is missing.
 fn check_probes() -> Vec<Check> {
-    let config = ossc_bpf::Config::new(Targets::AllProcesses);
+    let config = ossc_bpf::ProbeConfig::new(Targets::AllProcesses);
     let ignore_event = drop;
     let summary = match Probes::start(&config, ignore_event) {
         Ok(probes) => probes.summary(),

@@ -67,7 +67,7 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
 }
 
 /// Checks only whether the peers answer and accept this node. This needs neither a model nor privileges.
-pub async fn check_peers(peers: &ossc_peer::Config) -> Report {
+pub async fn check_peers(peers: &ossc_peer::PeerConfig) -> Report {
     let mut report = Report::default();
     report.add("peers", peers::checks(peers).await);
     report
@@ -138,7 +138,11 @@ async fn check_unique_names(config: &Config) -> Check {
     }
 }
 
-async fn check_source(config: &Config, source: &ossc_origin::Config, measure_time: Duration) -> OriginReport {
+async fn check_source(
+    config: &Config,
+    source: &ossc_origin::SourceConfig,
+    measure_time: Duration,
+) -> OriginReport {
     match ossc_origin::Client::new(source.clone()) {
         Ok(client) => origin::checks(config, source, &client, measure_time).await,
         Err(error) => {

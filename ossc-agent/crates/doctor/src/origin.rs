@@ -49,7 +49,7 @@ struct ReadOutcome {
 /// `measure_time` is zero, the throughput is not measured.
 pub(super) async fn checks(
     config: &Config,
-    source: &ossc_origin::Config,
+    source: &ossc_origin::SourceConfig,
     client: &Client,
     measure_time: Duration,
 ) -> OriginReport {
@@ -103,7 +103,7 @@ pub(super) async fn checks(
 /// Adds the checks of the route, the endpoint and the clock. Returns the failed check if the server does not answer.
 async fn check_server(
     config: &Config,
-    source: &ossc_origin::Config,
+    source: &ossc_origin::SourceConfig,
     client: &Client,
     checks: &mut Vec<Check>,
 ) -> Result<(), Check> {
@@ -168,7 +168,7 @@ fn check_clock(store_ahead_seconds: Option<i64>, kind: &Kind) -> Check {
 /// Returns a warning if an S3 bucket is not in the configured region. `found` is the region that S3 has reported.
 ///
 /// With the wrong region, S3 refuses the first request of each connection.
-fn check_region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Check> {
+fn check_region(config: &ossc_origin::SourceConfig, found: Option<&str>) -> Option<Check> {
     let given = config.region.as_deref()?;
     let found = found?;
     if *config.kind != S3 || given == found {
@@ -183,7 +183,7 @@ fn check_region(config: &ossc_origin::Config, found: Option<&str>) -> Option<Che
 /// failed check.
 async fn list(
     config: &Config,
-    source: &ossc_origin::Config,
+    source: &ossc_origin::SourceConfig,
     client: &Client,
 ) -> Result<(Listing, Check), Check> {
     let began = Instant::now();
@@ -219,7 +219,7 @@ async fn list(
 
 /// Tries both addressing styles of S3: the bucket's name in the URL's path, and in the host name. If a listing succeeds
 /// with one style, returns the advice to use that style.
-async fn addressing_advice(config: &ossc_origin::Config, error: &Error) -> Option<String> {
+async fn addressing_advice(config: &ossc_origin::SourceConfig, error: &Error) -> Option<String> {
     // Another style cannot help if the store rejects the access keys, or if the host name is an alias for the bucket (a
     // CNAME).
     let is_about_keys = error.service().is_some_and(|service| service.is_about_keys());
@@ -229,7 +229,7 @@ async fn addressing_advice(config: &ossc_origin::Config, error: &Error) -> Optio
     }
 
     for (flag_value, style) in [("path", AddressingStyle::Path), ("host", AddressingStyle::VirtualHost)] {
-        let other = ossc_origin::Config { addressing: Some(style), ..config.clone() };
+        let other = ossc_origin::SourceConfig { addressing: Some(style), ..config.clone() };
         if let Ok(client) = Client::new(other)
             && client.list_with_archived().await.is_ok()
         {
@@ -253,7 +253,7 @@ async fn check_archived_read(client: &Client, first: &Object, count: usize) -> C
     }
 }
 
-async fn check_read(client: &Client, source: &ossc_origin::Config, object: &Object) -> Check {
+async fn check_read(client: &Client, source: &ossc_origin::SourceConfig, object: &Object) -> Check {
     match read_first_bytes(client, object).await {
         Ok(()) => Check::ok("read", format!("{} can be read", object.key)),
         Err(error @ Error::NoRanges { .. }) => {
@@ -286,7 +286,7 @@ async fn read_first_bytes(client: &Client, object: &Object) -> Result<(), Error>
 
 /// Returns advice for an error, which depends on the kind of store. `is_listing` says whether a listing failed, as
 /// opposed to a read.
-fn advice(error: &Error, source: &ossc_origin::Config, is_listing: bool) -> String {
+fn advice(error: &Error, source: &ossc_origin::SourceConfig, is_listing: bool) -> String {
     (source.kind.advice)(error, source, is_listing)
         .unwrap_or_else(|| "correct the cause of this error, then run doctor again".to_owned())
 }

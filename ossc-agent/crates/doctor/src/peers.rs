@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 
 use super::report::Check;
 use ossc_base::error_chain;
-use ossc_peer::Config;
+use ossc_peer::PeerConfig;
 use ossc_peer::probe::{ProbeOutcome, SeedProbe, probe_seeds};
 
 /// Checks each seed. An unreachable peer causes only a warning, because a download works without that peer, and the
 /// peer may start later.
-pub(super) async fn checks(config: &Config) -> Vec<Check> {
+pub(super) async fn checks(config: &PeerConfig) -> Vec<Check> {
     match probe_seeds(config).await {
         Ok(seeds) => seeds.iter().flat_map(check_seed).collect(),
         // The probe could not be set up, normally because the keys that authenticate the nodes cannot be loaded.

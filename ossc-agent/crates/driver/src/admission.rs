@@ -121,7 +121,7 @@ impl Admission {
         id: GrantId,
     ) -> Result<(Content, Vec<Object>), Error> {
         // If a source is a directory on a shared file system, first check that file system.
-        for path in connected.config.sources.iter().filter_map(ossc_origin::Config::path) {
+        for path in connected.config.sources.iter().filter_map(ossc_origin::SourceConfig::path) {
             for share in &self.settings.shares {
                 share.check(&path)?;
             }

@@ -232,7 +232,7 @@ impl Connected {
         // If there is a single source and it has commits, record a URL that names the current commit. The agent then
         // downloads exactly the version that was listed.
         if let ([source], Some(commit)) = (&self.config.sources[..], self.client.commit().await?) {
-            let pinned = ossc_origin::Config { revision: Some(commit), ..source.clone() };
+            let pinned = ossc_origin::SourceConfig { revision: Some(commit), ..source.clone() };
             content.commit = Some((pinned.url(), pinned.endpoint));
         }
 

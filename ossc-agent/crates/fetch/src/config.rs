@@ -45,7 +45,7 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Settings of the fetcher.
 #[derive(Debug, Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "the settings are independent of each other")]
-pub struct Config {
+pub struct FetchConfig {
     /// Worker threads.
     pub threads: NonZeroU32,
     /// Connections per thread, from which [`Self::peer_slots`] is derived.
@@ -89,7 +89,7 @@ pub struct Config {
     pub follows_stop: bool,
 }
 
-impl Config {
+impl FetchConfig {
     /// Connections that a load begins with.
     #[must_use]
     pub fn initial_connections(&self) -> u32 {
@@ -115,7 +115,7 @@ impl Config {
     }
 }
 
-impl Default for Config {
+impl Default for FetchConfig {
     fn default() -> Self {
         let threads = processors::threads(MAX_THREADS);
         let connections = (MAX_CONNECTIONS_WITH_PEERS / threads).clamp(2, CONNECTIONS_PER_THREAD);

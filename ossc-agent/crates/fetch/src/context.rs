@@ -19,7 +19,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
 use super::buffers::Buffers;
 use super::checksums::Checksums;
-use super::config::Config;
+use super::config::FetchConfig;
 use super::connections::Connections;
 use super::error::{Cause, FetchError, LastFailure, RequestError, StartError};
 use super::hashers::Hashers;
@@ -114,16 +114,16 @@ pub(super) struct FetchContext {
     /// - Blocks also come from a copy of the model on disk, which delivers whole blocks.
     /// - The files are *streamed*: each block is passed whole to a decoder, and is not stored.
     has_whole_blocks: bool,
-    /// Whether readers start together with the load, before the network is measured. See [`Config::has_early_readers`].
+    /// Whether readers start together with the load, before the network is measured. See [`FetchConfig::has_early_readers`].
     has_early_readers: bool,
-    /// The number of fetched bytes at which [`Self::is_resuming`] ends. It is 0 unless [`Config::follows_stop`] is set.
+    /// The number of fetched bytes at which [`Self::is_resuming`] ends. It is 0 unless [`FetchConfig::follows_stop`] is set.
     resuming_bytes: u64,
 }
 
 impl FetchContext {
     /// Creates the state at the start of a load. Blocks that an earlier load has downloaded are not fetched again.
     pub(super) fn new(
-        config: &Config,
+        config: &FetchConfig,
         model: Arc<ModelFiles>,
         retry: RetryPolicy,
         peers: Option<Peers>,

@@ -225,7 +225,7 @@ impl Fetcher {
     /// Starts threads that fill the files from this copy of the model.
     ///
     /// The threads run until the copy contains none of the missing blocks. When they exit, the connections start
-    /// fetching if they were [paused](super::Config::is_paused).
+    /// fetching if they were [paused](super::FetchConfig::is_paused).
     ///
     /// # Errors
     /// If the kernel refuses to create a thread.

@@ -55,7 +55,7 @@ use std::time::Duration;
 
 use tokio::sync::mpsc::UnboundedSender;
 
-pub use config::Config;
+pub use config::FetchConfig;
 pub use context::DESCRIPTOR_RATIO;
 pub use error::{FetchError, LastFailure, StartError};
 pub use load_progress::LoadProgress;
@@ -96,7 +96,7 @@ impl Fetcher {
     /// # Errors
     /// If the kernel refuses to create a thread.
     pub fn start(
-        config: &Config,
+        config: &FetchConfig,
         model: Arc<ModelFiles>,
         client: ossc_origin::Client,
         peers: Option<Peers>,
@@ -110,7 +110,7 @@ impl Fetcher {
     }
 
     fn start_with<C: Connection + 'static>(
-        config: &Config,
+        config: &FetchConfig,
         model: Arc<ModelFiles>,
         connect: &Connector<C>,
         retry: RetryPolicy,
@@ -122,7 +122,7 @@ impl Fetcher {
         Ok(Self { shared, threads: Arc::new(threads) })
     }
 
-    /// Lets the connections start fetching, if they were paused (see [`Config::is_paused`]).
+    /// Lets the connections start fetching, if they were paused (see [`FetchConfig::is_paused`]).
     pub fn resume(&self) {
         self.shared.connections.resume();
     }

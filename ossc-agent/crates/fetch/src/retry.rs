@@ -19,7 +19,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use super::config::Config;
+use super::config::FetchConfig;
 use super::stall_detector::STALL_TIMEOUT;
 use super::sync::Lock;
 use ossc_base::{Backoff, BlockIndex, FileId, ThrottleBackoff};
@@ -43,14 +43,14 @@ pub(super) struct RetryPolicy {
     pub(super) retry_pause: Duration,
     /// How long readers wait while no request succeeds. With `None`, the readers fail when the last try fails.
     pub(super) reader_timeout: Option<Duration>,
-    /// See [`Config::refusal_timeout`].
+    /// See [`FetchConfig::refusal_timeout`].
     pub(super) refusal_timeout: Duration,
     /// Default timeout for stalled requests (`stall_detector`).
     pub(super) stall_timeout: Duration,
 }
 
 impl RetryPolicy {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &FetchConfig) -> Self {
         Self {
             tries: config.tries.get(),
             // The SDKs wait from 0.2 to 20 s (`alibabacloud_oss_v2/retry`). Use the same waits, but never wait longer
@@ -271,7 +271,7 @@ mod tests {
     const BLOCK: Step = Step::Block(FileId(0), BlockIndex(0));
 
     fn tries() -> Tries {
-        Tries::new(RetryPolicy::new(&Config::default()))
+        Tries::new(RetryPolicy::new(&FetchConfig::default()))
     }
 
     /// Lets the block fail until its last try. Returns the number of tries, and what follows them.
@@ -303,7 +303,7 @@ mod tests {
 
     #[test]
     fn waits_grow_and_throttled_tries_are_not_counted_as_failures() {
-        let policy = RetryPolicy::new(&Config::default());
+        let policy = RetryPolicy::new(&FetchConfig::default());
         let throttle_backoff = policy.throttle_backoff;
         let mut record = Record { failures: 0, throttle_backoff, furthest: 0, futile_rounds: 0 };
         let mut waits = |failure| -> Vec<_> {

@@ -80,14 +80,14 @@ impl Load {
         origin: Arc<Origin>,
         retry: RetryPolicy,
     ) -> Self {
-        let config = Config {
+        let config = FetchConfig {
             threads: NonZeroU32::new(threads).unwrap(),
             connections_per_thread: NonZeroU32::new(connections).unwrap(),
             max_connections: NonZeroU32::new(threads * connections).unwrap(),
             // With a copy, no block has parts. Otherwise a busy machine looks like a slow path, and small blocks are hedged.
             has_copy: model.files().iter().all(|file| file.layout().block_size().bytes() == BLOCK),
             follows_stop: model.report().resumed.files > 0,
-            ..Config::default()
+            ..FetchConfig::default()
         };
         let (sender, events) = unbounded_channel();
         let connect: Connector<fake::FakeConnection> = {
@@ -140,7 +140,7 @@ impl Drop for Load {
 fn open_store(dir: &Path, sizes: &[u64]) -> Arc<ModelFiles> {
     let objects = (0..).zip(sizes).map(|(number, size)| object(&format!("part-{number}"), *size)).collect();
     let config =
-        ossc_modeldir::Config { model_dir: dir.join("model"), block_size: Some(BlockSize::MIN_AUTOMATIC) };
+        ossc_modeldir::DirConfig { model_dir: dir.join("model"), block_size: Some(BlockSize::MIN_AUTOMATIC) };
     Arc::new(ModelFiles::open(&config, objects).unwrap())
 }
 

@@ -183,7 +183,7 @@ fn a_model_directory_that_becomes_a_link_is_still_the_one_that_is_filled() {
     fs::create_dir(&other).unwrap();
     fs::rename(cache.model_dir(), &moved).unwrap();
     symlink(&other, cache.model_dir()).unwrap();
-    let config = ossc_modeldir::Config { model_dir: cache.model_dir(), block_size: None };
+    let config = ossc_modeldir::DirConfig { model_dir: cache.model_dir(), block_size: None };
     let model = ossc_modeldir::ModelFiles::open_with(&config, vec![object("a", 'a')], start).unwrap();
     model.publish_all().unwrap();
     assert!(moved.join("a").exists());

@@ -127,7 +127,7 @@ pub(crate) async fn lay_out(
         ..options
     };
 
-    let config = ossc_modeldir::Config { model_dir: destination.model_dir().to_owned(), ..spec.files };
+    let config = ossc_modeldir::DirConfig { model_dir: destination.model_dir().to_owned(), ..spec.files };
     // A hub's client may have left partial files in its cache. Do not resume them if there are peers: any user of this
     // machine may have written those bytes, and peers must not receive them.
     let cache = if spec.peers.is_none() { destination.cache().cloned() } else { None };
@@ -191,7 +191,7 @@ pub(crate) struct Layout {
 /// The options for fetching the files of a layout.
 pub(crate) struct FetchOptions {
     /// The settings of the fetch threads.
-    pub(crate) settings: ossc_fetch::Config,
+    pub(crate) settings: ossc_fetch::FetchConfig,
     /// Whether peers take part.
     pub(crate) peers: PeerUse,
     /// The audit log for the requests between peers, and the exporter for the spans of files.
@@ -265,7 +265,7 @@ impl Layout {
         let follows_stop = was_stopped && !options.is_takeover && keeps_blocks();
 
         let fetcher = Fetcher::start(
-            &ossc_fetch::Config { has_copy, follows_stop, ..options.settings },
+            &ossc_fetch::FetchConfig { has_copy, follows_stop, ..options.settings },
             Arc::clone(&model),
             client,
             peers.clone(),

@@ -258,7 +258,7 @@ pub(crate) fn use_layer_indexes(client: &Client, model_dir: &Path) {
 }
 
 /// The endpoint of a source in one spelling, and without a query, which may hold a secret.
-fn endpoint_of(source: &ossc_origin::Config) -> String {
+fn endpoint_of(source: &ossc_origin::SourceConfig) -> String {
     let address = source.endpoint.split('?').next().unwrap_or_default().trim().to_ascii_lowercase();
     address.trim_start_matches("https://").trim_end_matches('/').to_owned()
 }
@@ -266,7 +266,7 @@ fn endpoint_of(source: &ossc_origin::Config) -> String {
 /// The locations of all sources of the model.
 #[must_use]
 pub fn locations(spec: &LoadSpec) -> Vec<Location> {
-    let location_of = |source: &ossc_origin::Config| Location {
+    let location_of = |source: &ossc_origin::SourceConfig| Location {
         bucket: source.bucket_id(),
         prefix: source.prefix.clone(),
         url: source.url().trim_end_matches('/').to_owned(),

@@ -22,7 +22,7 @@ pub(super) fn start(spec: &LoadSpec, model: &ModelFiles, audit: Option<AuditLog>
 
 /// The names by which peers know the sources.
 pub(super) fn buckets(spec: &LoadSpec) -> Vec<String> {
-    spec.sources.iter().map(ossc_origin::Config::bucket_id).collect()
+    spec.sources.iter().map(ossc_origin::SourceConfig::bucket_id).collect()
 }
 
 /// Passes the requests of peers on to the fetcher.

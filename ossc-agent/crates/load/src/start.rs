@@ -117,7 +117,7 @@ pub async fn start<R: Readers>(
     let is_takeover = matches!(place, Place::Agent(agent) if agent.is_takeover);
 
     let client_timeout = has_waiting_client.then(|| IdleTimeouts::for_client(spec).within_file);
-    let settings = ossc_fetch::Config {
+    let settings = ossc_fetch::FetchConfig {
         is_paused: peers == PeerUse::Off,
         reader_timeout: client_timeout.or(spec.fetch.reader_timeout),
         ..spec.fetch.clone()

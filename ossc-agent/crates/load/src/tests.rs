@@ -37,7 +37,7 @@ struct Site {
 impl Site {
     fn new(files: Files<'_>) -> Self {
         let scratch = tempfile::tempdir().unwrap();
-        let source = ossc_origin::Config {
+        let source = ossc_origin::SourceConfig {
             kind: &ossc_origin::DIRECTORY,
             bucket: scratch.path().to_str().unwrap().to_owned(),
             prefix: "source".to_owned(),

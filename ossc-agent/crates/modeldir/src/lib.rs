@@ -93,7 +93,7 @@ pub use model_dir::check_mount;
 pub use model_files::{FileCount, MIN_ANONYMOUS_BYTES, ModelFiles, OpenReport, OtherFile};
 pub use needed_checksums::objects_needing_checksum;
 pub use object_path::STATE_DIR;
-pub use open::{Config, check_unlocked, hide_incomplete, hide_incomplete_with, remove_placeholders};
+pub use open::{DirConfig, check_unlocked, hide_incomplete, hide_incomplete_with, remove_placeholders};
 pub use placeholder::{
     PlaceholderKind, admit_group, enable_placeholders, has_placeholders, leads_to_placeholder,
 };

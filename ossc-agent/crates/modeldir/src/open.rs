@@ -42,7 +42,7 @@ use ossc_sys::file::modes::Permissions;
 
 /// Location and block size of the model files.
 #[derive(Debug, Clone, Default)]
-pub struct Config {
+pub struct DirConfig {
     /// Directory in which the files become visible.
     pub model_dir: PathBuf,
     /// The block size. If it is `None`, `BlockSize::for_model` chooses it from the model's size.
@@ -54,12 +54,12 @@ impl ModelFiles {
     ///
     /// Complete files of an earlier run are ready at once, under their visible names. The call can block for a long
     /// time if files must be compared by checksum. After a failure, its changes are rolled back.
-    pub fn open(config: &Config, objects: Vec<Object>) -> Result<Self> {
+    pub fn open(config: &DirConfig, objects: Vec<Object>) -> Result<Self> {
         Self::open_with(config, objects, StartOptions::default())
     }
 
     /// `open` with options.
-    pub fn open_with(config: &Config, objects: Vec<Object>, start: StartOptions) -> Result<Self> {
+    pub fn open_with(config: &DirConfig, objects: Vec<Object>, start: StartOptions) -> Result<Self> {
         let boot_id = file::boot_id().context("read", Path::new(file::BOOT_ID))?;
         open(config, objects, start, &boot_id)
     }
@@ -91,7 +91,7 @@ struct Start {
 
 /// Creates or resumes the files of `objects`. `boot_id` identifies the machine's current boot.
 pub(super) fn open(
-    config: &Config,
+    config: &DirConfig,
     objects: Vec<Object>,
     options: StartOptions,
     boot_id: &str,
@@ -167,7 +167,7 @@ pub(super) fn open(
 impl Start {
     /// Opens or creates the model directory, locks it, and reads its ready files.
     fn lock(
-        config: &Config,
+        config: &DirConfig,
         tree: &FileTree,
         mut options: StartOptions,
         boot_id: &str,

@@ -15,7 +15,7 @@ use futures_util::stream::FuturesOrdered;
 use tokio::task::JoinSet;
 
 use super::clock;
-use super::config::Config;
+use super::config::SourceConfig;
 use super::connection::Connection;
 use super::error::{Error, Result, sanitize_for_log};
 use super::http_source::HttpSource;
@@ -50,13 +50,13 @@ pub struct Client {
 impl Client {
     /// Creates the client for one source. This sends no request, but reads the trusted CA certificates if TLS is
     /// needed.
-    pub fn new(config: Config) -> Result<Self> {
+    pub fn new(config: SourceConfig) -> Result<Self> {
         Self::for_sources([&config], Observers::default())
     }
 
     /// Creates the client for all sources of a model. `observers` record each request.
     pub fn for_sources<'a>(
-        configs: impl IntoIterator<Item = &'a Config>,
+        configs: impl IntoIterator<Item = &'a SourceConfig>,
         observers: Observers,
     ) -> Result<Self> {
         let mut configs = configs.into_iter().peekable();

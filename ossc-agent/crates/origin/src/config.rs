@@ -34,7 +34,7 @@ use ossc_http::request_observer::RequestObserver;
 use ossc_http::secret::Secret;
 use ossc_http::{tls, uri};
 
-/// Default of [`Config::request_timeout`]. It is the read timeout of Alibaba Cloud's OSS Python SDK v2 (`defaults.py`).
+/// Default of [`SourceConfig::request_timeout`]. It is the read timeout of Alibaba Cloud's OSS Python SDK v2 (`defaults.py`).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A kind of source, such as S3 or Hugging Face. Each kind has a module in `sources`, and an entry in the table
@@ -72,16 +72,16 @@ pub struct Kind {
     /// If this kind is a hub, describes the cache directory of the hub's own clients.
     pub hub: Option<ClientCache>,
     /// Fills in the endpoint and the region if they are missing, and chooses the credentials.
-    pub configure: fn(&mut Config, &mut Settings<'_>) -> Result<(), SettingError>,
+    pub configure: fn(&mut SourceConfig, &mut Settings<'_>) -> Result<(), SettingError>,
     /// Suggests what to do about an error during a listing or a read. Returns `None` if the error already contains
     /// advice.
-    pub advice: fn(&Error, &Config, is_listing: bool) -> Option<String>,
+    pub advice: fn(&Error, &SourceConfig, is_listing: bool) -> Option<String>,
     /// Parses a URL. Returns `None` if the URL is not of this kind.
     pub(crate) parse_url: fn(&str) -> Option<Parsed>,
     /// Returns the provider that operates an endpoint.
     pub(crate) provider: fn(endpoint: &str) -> &'static Provider,
     /// Checks the settings and creates the source, without sending any request.
-    pub(crate) open: fn(&Config, Arc<RequestObserver>) -> Opened,
+    pub(crate) open: fn(&SourceConfig, Arc<RequestObserver>) -> Opened,
 }
 
 /// A source, or what is wrong with its settings.
@@ -123,7 +123,7 @@ impl fmt::Debug for Kind {
 
 /// The settings of one source of a model. A source is one prefix in one bucket or repository.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct SourceConfig {
     /// Kind of the source.
     pub kind: &'static Kind,
     /// The branch, tag or commit of a hub's repository, or the tag or digest in a registry. `None` means the default
@@ -183,7 +183,7 @@ pub struct Config {
     pub nics: Vec<Nic>,
 }
 
-impl Config {
+impl SourceConfig {
     /// Returns the URL by which the user knows the model.
     ///
     /// For a series, this URL names one file. [`Self::url`] names only the folder, which may hold other models too.

@@ -50,7 +50,7 @@ mod tests;
 
 pub use self::body::Body;
 pub use self::client::{Client, DISTANT_FROM, EndpointProbe};
-pub use self::config::{ClientCache, Config, DEFAULT_REQUEST_TIMEOUT, Hub, Kind};
+pub use self::config::{ClientCache, DEFAULT_REQUEST_TIMEOUT, Hub, Kind, SourceConfig};
 pub use self::connection::{Connection, OtherDials};
 pub use self::credentials::Credentials;
 pub use self::credentials::instance_role::{InstanceRole, MetadataService};

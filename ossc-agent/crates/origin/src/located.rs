@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 
-use super::config::Config;
+use super::config::SourceConfig;
 use super::error::{Error, Result};
 use super::list::patterns::ObjectFilter;
 use super::saved::SavedSource;
@@ -35,7 +35,7 @@ pub(crate) struct LocatedSource {
 pub(crate) type Sources = Arc<[Arc<LocatedSource>]>;
 
 impl LocatedSource {
-    pub(crate) fn new(config: &Config, observer: Arc<RequestObserver>) -> Result<Self> {
+    pub(crate) fn new(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Self> {
         // Each kind of source, such as S3 or a directory, has its own function `open`.
         let source = (config.kind.open)(config, observer)?;
         Ok(Self {

@@ -13,7 +13,7 @@ pub(crate) struct Provider {
     pub(crate) name: &'static str,
     /// Scheme of the URLs of its objects.
     pub(crate) scheme: &'static str,
-    /// The prefix that `Config::bucket_id` adds to a bucket's name to form the bucket's id.
+    /// The prefix that `SourceConfig::bucket_id` adds to a bucket's name to form the bucket's id.
     ///
     /// This prefix must never change. Released versions of ossc have stored such ids in files, and other nodes
     /// recognize the bucket by its id.

@@ -45,8 +45,8 @@ impl Variables for Vec<(&str, &str)> {
     }
 }
 
-fn config(endpoint: &str, prefix: &str) -> Config {
-    Config {
+fn config(endpoint: &str, prefix: &str) -> SourceConfig {
+    SourceConfig {
         kind: &OSS,
         revision: None,
         endpoint: endpoint.to_owned(),

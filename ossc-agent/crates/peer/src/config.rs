@@ -19,7 +19,7 @@ pub const DEFAULT_PORT: u16 = 7600;
 
 /// Validated settings of the peer exchange.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub struct PeerConfig {
     /// Address on which this node serves its peers.
     pub listen: SocketAddr,
     /// Whether the node detects its own address, and ignores the IP address of `listen`.
@@ -58,7 +58,7 @@ pub struct Config {
     pub test_hooks: TestHooks,
 }
 
-impl Config {
+impl PeerConfig {
     /// The address at which other nodes reach this node, given that it listens at `own`.
     #[must_use]
     pub fn advertised(&self, own: SocketAddr) -> SocketAddr {

@@ -65,7 +65,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 pub use client::{BlockBody, BlockFetch, BodyError, FetchSource, OriginLease};
-pub use config::{Config, DEFAULT_PORT, ManifestFiles, Security, TestHooks, TlsFiles};
+pub use config::{DEFAULT_PORT, ManifestFiles, PeerConfig, Security, TestHooks, TlsFiles};
 pub use context::{BlockProvider, OrderExchange};
 pub use error::Error;
 pub use id::{BadName, Name, ObjectId};
@@ -149,7 +149,7 @@ impl Peers {
     /// # Errors
     /// If the address cannot be listened on, or a key, certificate or manifest cannot be used.
     pub fn start(
-        config: &Config,
+        config: &PeerConfig,
         buckets: &[String],
         model: &ModelFiles,
         peer_slots: u32,
@@ -165,7 +165,7 @@ impl Peers {
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub fn seed(config: &Config, buckets: &[String], files: Vec<CompleteFile>) -> Result<Self, Error> {
+    pub fn seed(config: &PeerConfig, buckets: &[String], files: Vec<CompleteFile>) -> Result<Self, Error> {
         let listeners = listener::open(config, PORT_WAIT)?;
         let link_mbits =
             interfaces::interface_of(listeners.address.ip()).and_then(|name| interfaces::speed(&name));
@@ -175,7 +175,7 @@ impl Peers {
             link_mbits.map(|mbits| nic_count * u64::from(mbits) * BYTES_PER_MEGABIT / SEEDER_LINK_DIVISOR);
         // The manifest serves to check the blocks that a node receives, and a seeder receives none.
         let config =
-            Config { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
+            PeerConfig { serve_rate: config.serve_rate.or(default_rate), manifest: None, ..config.clone() };
 
         // A seeder requests nothing from peers, so it needs neither slots for requests nor a log of them.
         let peer_slots = 0;
@@ -185,7 +185,7 @@ impl Peers {
 
     /// Starts the tasks of the exchange, for a loading node and for a seeder alike.
     fn serve(
-        config: &Config,
+        config: &PeerConfig,
         Listeners { sockets, address, nic_addresses, alternate_ports, occupied }: Listeners,
         buckets: &[String],
         store: Store,

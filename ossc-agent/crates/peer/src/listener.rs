@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::auth::shared_key;
-use super::{Config, Error};
+use super::{Error, PeerConfig};
 use ossc_base::Nic;
 use ossc_sys::interfaces;
 
@@ -55,7 +55,7 @@ pub(super) struct Listeners {
 
 /// The port that the settings name, with the addresses that the node has chosen.
 pub(super) struct UsualPort {
-    config: Config,
+    config: PeerConfig,
     addresses: Addresses,
 }
 
@@ -76,7 +76,7 @@ impl Listeners {
     /// Builds the set of listeners from the bound socket `main`, and opens further sockets on the configured NICs.
     ///
     /// `reachable` is the address at which peers reach this node.
-    fn with_nic_sockets(main: TcpListener, config: &Config, reachable: IpAddr) -> io::Result<Self> {
+    fn with_nic_sockets(main: TcpListener, config: &PeerConfig, reachable: IpAddr) -> io::Result<Self> {
         main.set_nonblocking(true)?;
         let address = config.advertised(SocketAddr::new(reachable, main.local_addr()?.port()));
 
@@ -88,7 +88,7 @@ impl Listeners {
 
 /// Returns the ports that this job's nodes fall back to if another process occupies their usual port. The list is empty
 /// if the node has a configured address, or if there is no shared key.
-pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
+pub(super) fn alternate_ports(config: &PeerConfig) -> Result<Vec<u16>, Error> {
     let key = match shared_key(&config.security)? {
         Some(key) if config.is_automatic => key,
         _ => return Ok(Vec::new()),
@@ -101,7 +101,7 @@ pub(super) fn alternate_ports(config: &Config) -> Result<Vec<u16>, Error> {
 }
 
 /// Opens the sockets. Waits for at most `max_wait` while the port is in use.
-pub(super) fn open(config: &Config, max_wait: Duration) -> Result<Listeners, Error> {
+pub(super) fn open(config: &PeerConfig, max_wait: Duration) -> Result<Listeners, Error> {
     let alternate_ports = alternate_ports(config)?;
     let addresses = choose_addresses(config);
     let address = addresses.listen;
@@ -141,7 +141,7 @@ struct Addresses {
     reachable: IpAddr,
 }
 
-fn choose_addresses(config: &Config) -> Addresses {
+fn choose_addresses(config: &PeerConfig) -> Addresses {
     let mut listen = config.listen;
     if !config.is_automatic {
         return Addresses { listen, reachable: listen.ip() };
@@ -170,7 +170,7 @@ fn choose_addresses(config: &Config) -> Addresses {
 /// The sockets have the same port as `main`. `advertised` is the address that this node tells its peers. Returns the
 /// additional sockets, and the addresses of the NICs.
 fn open_on_nics(
-    config: &Config,
+    config: &PeerConfig,
     main: &TcpListener,
     advertised: SocketAddr,
 ) -> io::Result<(Vec<TcpListener>, Vec<IpAddr>)> {

@@ -5,7 +5,7 @@
 //!
 //! The same polls are the only way in which members find each other:
 //!
-//! - A node starts by polling its [seeds](crate::Config::seeds).
+//! - A node starts by polling its [seeds](crate::PeerConfig::seeds).
 //! - Each poll carries the address of its sender, which thereby becomes a member.
 //! - Each answer names other members (see [`KnownMembers`]).
 //!

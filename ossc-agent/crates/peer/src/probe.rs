@@ -15,7 +15,7 @@ use super::auth::Auth;
 use super::cluster_state::PeerAnnouncement;
 use super::connection_pool::{ConnectionPool, OutgoingRequest};
 use super::request::{HOLD_TIMEOUT, Role};
-use super::{Config, Error, Name, listener, membership, protocol};
+use super::{Error, Name, PeerConfig, listener, membership, protocol};
 use ossc_base::{BlockIndex, Priority};
 
 /// Number of bytes of a block that the check receives. They fill several packets of the maximum size (MTU), whatever
@@ -50,7 +50,7 @@ pub enum ProbeOutcome {
 ///
 /// # Errors
 /// If this node's own keys cannot be used.
-pub async fn probe_seeds(config: &Config) -> Result<Vec<SeedProbe>, Error> {
+pub async fn probe_seeds(config: &PeerConfig) -> Result<Vec<SeedProbe>, Error> {
     let me = config.node_name(config.listen);
     let auth = Arc::new(Auth::new(&config.security, &config.cluster, &me)?);
     let pool = Arc::new(ConnectionPool::new(auth, config.cluster.clone(), me, config.sources.clone()));

@@ -324,7 +324,7 @@ mod tests {
     use crate::id::ObjectId;
     use crate::request::Role;
     use crate::tests::{announcement, config};
-    use crate::{Config, Peers};
+    use crate::{PeerConfig, Peers};
     use ossc_base::{ETag, Object, Polynomial, SourceId};
     use ossc_modeldir::ModelFiles;
 
@@ -343,7 +343,7 @@ mod tests {
             polynomial: Polynomial::Xz,
             source: SourceId::default(),
         };
-        let config = ossc_modeldir::Config { model_dir: dir.join("model"), block_size: None };
+        let config = ossc_modeldir::DirConfig { model_dir: dir.join("model"), block_size: None };
         let model = ModelFiles::open(&config, vec![object]).unwrap();
 
         model.files()[0].write_at(0, CONTENTS).unwrap();
@@ -353,7 +353,7 @@ mod tests {
 
     fn start_with_one_upload_slot(model: &ModelFiles) -> Peers {
         Peers::start(
-            &Config { serve_slots: std::num::NonZeroU32::MIN, ..config() },
+            &PeerConfig { serve_slots: std::num::NonZeroU32::MIN, ..config() },
             &[BUCKET.to_owned()],
             model,
             1,

@@ -10,11 +10,11 @@ use std::time::Duration;
 use crate::cluster_state::PeerAnnouncement;
 use crate::id::ObjectId;
 use crate::origin_limit::OriginReport;
-use crate::{Config, Security, TestHooks};
+use crate::{PeerConfig, Security, TestHooks};
 
 /// Settings of a node without seeds, which listens on a free port.
-pub(crate) fn config() -> Config {
-    Config {
+pub(crate) fn config() -> PeerConfig {
+    PeerConfig {
         listen: "127.0.0.1:0".parse().unwrap(),
         is_automatic: false,
         seeds: Vec::new(),

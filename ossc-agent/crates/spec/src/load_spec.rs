@@ -18,12 +18,12 @@ use crate::weights::Weights;
 #[derive(Debug, Clone, Default)]
 pub struct LoadSpec {
     /// The location and settings of each source of the model, indexed by `SourceId`. There is at least one source.
-    pub sources: Vec<ossc_origin::Config>,
+    pub sources: Vec<ossc_origin::SourceConfig>,
     /// The block size, and the model directory that the user has set.
     ///
     /// The files may really go elsewhere, such as into a hub's cache. The type `Destination` of the crate `load` knows
     /// the actual directory.
-    pub files: ossc_modeldir::Config,
+    pub files: ossc_modeldir::DirConfig,
     /// The hub's cache, if the model is loaded into it. Engines look there for a model by its name.
     pub hub_cache: Option<HubCache>,
     /// The rule that selects the weight files that the program reads, if the source has them in several formats.
@@ -36,9 +36,9 @@ pub struct LoadSpec {
     /// Who waits for the load, and how.
     pub wait_mode: WaitMode,
     /// The settings of the download, such as its threads, its connections and the local addresses that it sends from.
-    pub fetch: ossc_fetch::Config,
+    pub fetch: ossc_fetch::FetchConfig,
     /// The settings for sharing blocks with other nodes. `None` turns sharing off.
-    pub peers: Option<ossc_peer::Config>,
+    pub peers: Option<ossc_peer::PeerConfig>,
     /// The directory for state that outlives this process, such as sockets and the order in which programs read the
     /// files in earlier starts.
     pub state_dir: PathBuf,
@@ -118,7 +118,7 @@ impl LoadSpec {
     /// URL of the first source, for the fields of logs and reports that hold only one.
     #[must_use]
     pub fn url(&self) -> String {
-        self.sources.first().map(ossc_origin::Config::url).unwrap_or_default()
+        self.sources.first().map(ossc_origin::SourceConfig::url).unwrap_or_default()
     }
 
     /// Returns the hub's client library through which the program reads the model, if it uses such a library.
@@ -129,7 +129,7 @@ impl LoadSpec {
     /// URLs of all sources, with a blank between them, as in `OSSC_FROM`.
     #[must_use]
     pub fn urls(&self) -> String {
-        self.sources.iter().map(ossc_origin::Config::url).collect::<Vec<_>>().join(" ")
+        self.sources.iter().map(ossc_origin::SourceConfig::url).collect::<Vec<_>>().join(" ")
     }
 
     /// The folder that receives the model: its folder in the cache of a hub, or the model directory.

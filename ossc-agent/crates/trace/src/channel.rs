@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use super::config::Config;
+use super::config::TraceConfig;
 use super::error::Class;
 use ossc_sys::unix_socket::{self, WhenFull};
 
@@ -30,7 +30,7 @@ const MAX_MESSAGE_BYTES: u32 = 32 << 20;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Instruction {
     /// Attach the eBPF programs.
-    Attach(Box<Config>),
+    Attach(Box<TraceConfig>),
     /// Begin the trace. The message comes with one or two descriptors. The trace is written to the first descriptor,
     /// and the summary to the second, if there is a second.
     Begin {

@@ -13,7 +13,7 @@ use ossc_bpf::{FaultProbeMode, ReadProbeMode};
 
 /// What to trace, and where to write the trace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Config {
+pub struct TraceConfig {
     /// Processes that are traced, with all their descendants.
     pub pids: Vec<u32>,
     /// Directories of the cgroup v2 tree whose processes are traced.
@@ -51,7 +51,7 @@ pub struct Config {
     pub faults: FaultProbeMode,
 }
 
-impl Config {
+impl TraceConfig {
     /// Whether the user named processes to trace. Only then does the trace explain a program's startup time.
     pub(super) fn has_target(&self) -> bool {
         !(self.pids.is_empty() && self.cgroups.is_empty() && self.command.is_empty())

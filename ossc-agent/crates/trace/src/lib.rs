@@ -60,7 +60,7 @@ mod tracer;
 mod waits;
 mod weights_finder;
 
-pub use config::{Config, Format};
+pub use config::{Format, TraceConfig};
 pub use error::{Class, Error};
 pub use run::{Outcome, Tracer, run};
 pub use tracer::serve;

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 
-use super::config::{Config, Format};
+use super::config::{Format, TraceConfig};
 use super::error::Error;
 use super::format_writer::{FormatWriter, TraceInfo};
 use super::recorder::Batch;
@@ -29,7 +29,7 @@ pub(super) struct TraceOutput {
 impl TraceOutput {
     /// Writes the header of the trace to `out`.
     pub(super) fn begin(
-        config: &Config,
+        config: &TraceConfig,
         info: TraceInfo,
         name: String,
         out: File,
@@ -97,7 +97,7 @@ impl TraceOutput {
 }
 
 /// The writer for a format.
-fn writer_for(config: &Config, info: &TraceInfo) -> Box<dyn FormatWriter> {
+fn writer_for(config: &TraceConfig, info: &TraceInfo) -> Box<dyn FormatWriter> {
     match config.format {
         Format::Text if config.top => Box::new(text::Top::default()),
         Format::Text => Box::new(text::Text),

@@ -16,7 +16,7 @@ use std::time::Duration;
 use nix::sys::prctl;
 
 use super::channel::{Channel, Instruction, Reply};
-use super::config::{Config, Format};
+use super::config::{Format, TraceConfig};
 use super::error::Error;
 use super::ready_command::ReadyCommand;
 use super::tracer;
@@ -62,7 +62,7 @@ enum Program {
 ///
 /// # Errors
 /// If the trace cannot start, or cannot be written. A program that was started keeps running in that case.
-pub fn run(config: &Config, tracer: Tracer) -> Result<Outcome, Error> {
+pub fn run(config: &TraceConfig, tracer: Tracer) -> Result<Outcome, Error> {
     let channel = connect(tracer).map_err(ossc_sys::Error::context("start the tracer"))?;
     let runtime = ossc_sys::wait::event_loop().map_err(ossc_sys::Error::context("start the event loop"))?;
     runtime.block_on(trace(config, channel))
@@ -81,7 +81,7 @@ fn connect(tracer: Tracer) -> io::Result<Channel<Instruction, Reply>> {
     }
 }
 
-async fn trace(config: &Config, mut tracer: Channel<Instruction, Reply>) -> Result<Outcome, Error> {
+async fn trace(config: &TraceConfig, mut tracer: Channel<Instruction, Reply>) -> Result<Outcome, Error> {
     // Wait until the tracer has attached its probes. The empty list says that no descriptors accompany the request.
     tracer.send(&Instruction::Attach(Box::new(config.clone())), &[]);
     next_reply(&mut tracer).await?;
@@ -119,7 +119,7 @@ async fn next_reply(tracer: &mut Channel<Instruction, Reply>) -> Result<Reply, E
 /// Opens the output with the user's permissions, and sends it to the tracer, which then begins the trace.
 ///
 /// The first descriptor that is sent receives the trace. The second descriptor, if any, receives the summary.
-fn send_outputs(config: &Config, tracer: &Channel<Instruction, Reply>) -> Result<(), Error> {
+fn send_outputs(config: &TraceConfig, tracer: &Channel<Instruction, Reply>) -> Result<(), Error> {
     let stdout = io::stdout();
     let stderr = io::stderr();
     let begin = |output_name| Instruction::Begin { output_name };
@@ -139,7 +139,7 @@ fn send_outputs(config: &Config, tracer: &Channel<Instruction, Reply>) -> Result
 
 /// Starts the program, if the user named one. The new process is paused until the tracer confirms that it is being
 /// traced.
-fn start_program(config: &Config, tracer: &mut Channel<Instruction, Reply>) -> Result<Program, Error> {
+fn start_program(config: &TraceConfig, tracer: &mut Channel<Instruction, Reply>) -> Result<Program, Error> {
     let Some(name) = config.command.first() else { return Ok(Program::None) };
     let watch = |pid| {
         tracer.send(&Instruction::Watch(pid), &[]);
@@ -164,7 +164,7 @@ fn start_program(config: &Config, tracer: &mut Channel<Instruction, Reply>) -> R
 
 /// Tells the tracer what happens to the program, until the tracer finishes. Returns its last message.
 async fn supervise(
-    config: &Config,
+    config: &TraceConfig,
     tracer: &mut Channel<Instruction, Reply>,
     program: &mut Program,
     signals: &mut Signals,
@@ -194,7 +194,7 @@ async fn supervise(
 }
 
 /// Waits until the command of `--ready` succeeds. Never returns if there is none.
-async fn ready_command_succeeds(config: &Config) {
+async fn ready_command_succeeds(config: &TraceConfig) {
     let Some(line) = &config.ready else { return std::future::pending().await };
 
     let mut command = ReadyCommand::new(line, "ossc-agent trace --ready");

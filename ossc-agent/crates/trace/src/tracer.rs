@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::arrivals::Arrivals;
 use super::channel::{Channel, Instruction, Reply};
-use super::config::{Config, Format};
+use super::config::{Format, TraceConfig};
 use super::error::Error;
 use super::files::{self, TracedFile};
 use super::format_writer::TraceInfo;
@@ -118,7 +118,7 @@ async fn trace(caller: &mut Channel<Reply, Instruction>) -> Result<Reply, Error>
 /// Receives the descriptors of the output files from the caller, starts the trace's clock, and writes the header.
 async fn begin(
     caller: &mut Channel<Reply, Instruction>,
-    config: &Config,
+    config: &TraceConfig,
     files: Vec<TracedFile>,
     recorder: &Mutex<Recorder>,
 ) -> Result<TraceOutput, Error> {
@@ -158,7 +158,7 @@ fn watch_program(probes: &Probes, pid: u32) {
 /// Polls for two things that the probes do not report: the progress of the model's download, and files of weights whose
 /// names have no known extension. Never returns.
 async fn poll_in_background(
-    config: &Config,
+    config: &TraceConfig,
     recorder: &Mutex<Recorder>,
     probes: &Probes,
     start_ns: u64,
@@ -182,7 +182,7 @@ async fn poll_in_background(
 
 /// A trace that has begun.
 struct Session<'a> {
-    config: &'a Config,
+    config: &'a TraceConfig,
     recorder: &'a Mutex<Recorder>,
     output: TraceOutput,
     /// Detects when the program is ready. `None` if the user's `--ready` command decides that instead.
@@ -330,7 +330,7 @@ struct Targets<'a> {
 }
 
 impl<'a> Targets<'a> {
-    fn of(config: &'a Config) -> Self {
+    fn of(config: &'a TraceConfig) -> Self {
         let cgroups = config.cgroups.iter().filter_map(|path| Some((path.as_path(), inode_of(path)?)));
         Self { cgroups: cgroups.collect() }
     }
@@ -357,7 +357,7 @@ fn is_run_before_program(pid: u32) -> bool {
 
 /// Starts the probes for these files, and connects them to the recorder.
 fn start_probes(
-    config: &Config,
+    config: &TraceConfig,
     files: &[TracedFile],
     recorder: &Arc<Mutex<Recorder>>,
 ) -> Result<Probes, Error> {
@@ -383,7 +383,7 @@ fn start_probes(
     // of the files. Also measure them if no files are known yet: the files that are found later may be watched, or on a
     // tmpfs.
     let stalls = files.is_empty() || PermissionMarks::find().contains_any(handles);
-    let probe_config = ossc_bpf::Config {
+    let probe_config = ossc_bpf::ProbeConfig {
         targets,
         // A trace adds no cgroups after the probes have started.
         late_cgroups: 0,

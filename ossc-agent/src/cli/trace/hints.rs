@@ -6,14 +6,14 @@ use nix::unistd::geteuid;
 
 use crate::cli::message::{print_message, shell_words};
 use ossc_config::Environment;
-use ossc_trace::{Config, Outcome};
+use ossc_trace::{Outcome, TraceConfig};
 
 /// The systemd slice (a parent cgroup) that the hint proposes for a container. Both cgroup drivers of Docker accept
 /// this name.
 const SLICE: &str = "inference.slice";
 
 /// Warns if the trace will miss the real program, or will start it differently than the user normally does.
-pub(super) fn before_trace(config: &Config) {
+pub(super) fn before_trace(config: &TraceConfig) {
     if config.cgroups.is_empty()
         && let Some(line) = line_for_container(&config.command)
     {
@@ -30,7 +30,7 @@ pub(super) fn before_trace(config: &Config) {
 }
 
 /// Warns if the program has left processes running, such as a daemon, which the trace did not follow.
-pub(super) fn after_trace(config: &Config, outcome: Outcome) {
+pub(super) fn after_trace(config: &TraceConfig, outcome: Outcome) {
     if outcome.left_processes && !config.command.is_empty() {
         print_message(format_args!(
             "the trace ended with the program, which left processes running; hint: to trace those, too: \

@@ -432,7 +432,7 @@ mod tests {
     #[test]
     fn only_a_yes_joins_a_load() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        let config = ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: None };
+        let config = ossc_modeldir::DirConfig { model_dir: dir.path().join("model"), block_size: None };
         let model = ModelFiles::open(&config, Vec::new())?;
         let listener = ControlSocket::READERS.listen(model.model_dir())?;
         // It ends like a request of the library.
@@ -485,7 +485,7 @@ mod tests {
             polynomial: Polynomial::Xz,
             source: SourceId::default(),
         };
-        let config = ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: None };
+        let config = ossc_modeldir::DirConfig { model_dir: dir.path().join("model"), block_size: None };
         let stored = ModelFiles::open(&config, vec![object])?;
         let copy = &stored.files()[0];
         fill(copy)?;

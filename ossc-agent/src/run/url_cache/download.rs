@@ -214,5 +214,5 @@ fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
 
 /// Returns `spec` with another model directory.
 fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
-    LoadSpec { files: ossc_modeldir::Config { model_dir, ..spec.files }, ..spec }
+    LoadSpec { files: ossc_modeldir::DirConfig { model_dir, ..spec.files }, ..spec }
 }

@@ -55,7 +55,7 @@ os.pread(g, 10, 0)
     let reader = Reader::spawn_paused(&format!("OTHER={} && {script}", other.path.display()), &file.path);
     let pid = reader.pid();
     let (sender, seen) = mpsc::channel();
-    let config = Config { stalls: true, ..Config::new(selected(&[pid], &[])) };
+    let config = ProbeConfig { stalls: true, ..ProbeConfig::new(selected(&[pid], &[])) };
     let probes = Probes::start(&config, move |seen| sender.send(seen).unwrap_or(())).unwrap();
     file.watch(&probes, 3);
     other.watch(&probes, 4);
@@ -111,7 +111,7 @@ for path in sys.argv[1:]:
     let reader = Reader::spawn_paused(&format!("OTHER={} && {script}", other.path.display()), &gated.path);
     let pid = reader.pid();
     let (sender, seen) = mpsc::channel();
-    let config = Config::new(selected(&[], &[]));
+    let config = ProbeConfig::new(selected(&[], &[]));
     let probes = Probes::start(&config, move |seen| sender.send(seen).unwrap_or(())).unwrap();
     probes.report_hole_searches();
     gated.watch(&probes, 3);

@@ -54,7 +54,7 @@ fn what_there_is_no_room_for_is_counted() {
         sender.send(seen).unwrap_or(());
     };
     let targets = selected(&readers.each_ref().map(Reader::pid), &[]);
-    let probes = Probes::start(&Config::new(targets), sink).unwrap();
+    let probes = Probes::start(&ProbeConfig::new(targets), sink).unwrap();
     file.watch(&probes, 0);
     run(readers);
     let dropped = probes.dropped();

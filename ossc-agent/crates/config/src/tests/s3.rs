@@ -10,7 +10,7 @@ fn env(pairs: &[(&str, &str)]) -> Environment {
     all.iter().chain(pairs).copied().collect()
 }
 
-fn of(pairs: &[(&str, &str)]) -> ossc_origin::Config {
+fn of(pairs: &[(&str, &str)]) -> ossc_origin::SourceConfig {
     with_file("{}", Flags::default(), &env(pairs)).unwrap().load.sources.remove(0)
 }
 
@@ -124,7 +124,7 @@ fn each_source_has_the_settings_of_its_own_store() {
         with_file(json, flags, &env(&[&pairs, more].concat())).unwrap()
     };
     let shown = |config: &Config| -> Vec<String> {
-        let key = |source: &ossc_origin::Config| match &source.credentials {
+        let key = |source: &ossc_origin::SourceConfig| match &source.credentials {
             CredentialSource::Static(keys, _) => keys.access_key_id.clone(),
             found @ CredentialSource::Provider(_) => {
                 found.name().split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
@@ -132,7 +132,8 @@ fn each_source_has_the_settings_of_its_own_store() {
             _ => String::new(),
         };
         let show = |source| {
-            let ossc_origin::Config { bucket, endpoint, region, .. }: &ossc_origin::Config = source;
+            let ossc_origin::SourceConfig { bucket, endpoint, region, .. }: &ossc_origin::SourceConfig =
+                source;
             format!("{bucket} {endpoint} {} {}", region.as_deref().unwrap_or("-"), key(source))
         };
         config.sources.iter().map(show).collect()

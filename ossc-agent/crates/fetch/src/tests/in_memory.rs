@@ -9,7 +9,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::fake::{content, object};
 use super::{BLOCK, FAST_RETRY, SmallDisk, open_store};
-use crate::Config;
+use crate::FetchConfig;
 use crate::connection::Body;
 use crate::context::FetchContext;
 use crate::error::{RequestError, RetryAction};
@@ -76,9 +76,14 @@ fn receive_block(max_rate: Option<NonZeroU64>, is_held: bool, on_piece: impl Fn(
     let model = open_store(disk.0.path(), &[BLOCK]);
     let file = &model.files()[0];
     assert!(file.takes_from_sockets());
-    let mut shared =
-        FetchContext::new(&Config::default(), Arc::clone(&model), FAST_RETRY, None, unbounded_channel().0)
-            .unwrap();
+    let mut shared = FetchContext::new(
+        &FetchConfig::default(),
+        Arc::clone(&model),
+        FAST_RETRY,
+        None,
+        unbounded_channel().0,
+    )
+    .unwrap();
     // The limit was not used for a while.
     shared.rate_limiter =
         RateLimiter::new(max_rate, Instant::now().checked_sub(Duration::from_secs(1)).unwrap());

@@ -10,7 +10,7 @@ const SLICE: u64 = ossc_base::Layout::SLICE_BYTES;
 fn start(connections: u32, blocks: u64, origin: Arc<Origin>) -> Load {
     let dir = TempDir::new().unwrap();
     let config =
-        ossc_modeldir::Config { model_dir: dir.path().join("model"), block_size: BlockSize::new(LARGE) };
+        ossc_modeldir::DirConfig { model_dir: dir.path().join("model"), block_size: BlockSize::new(LARGE) };
     let model = ModelFiles::open(&config, vec![object("part-0", blocks * LARGE - 5)]).unwrap();
     let mut load = Load::start_on(Arc::new(model), 1, connections, origin, FAST_RETRY);
     load.dir = Some(dir);

@@ -11,7 +11,7 @@ const SMALL: u64 = CONNECTIONS as u64 * SLICE;
 
 fn open(dir: &Path, block_bytes: u64, blocks: u64) -> Arc<ModelFiles> {
     let config =
-        ossc_modeldir::Config { model_dir: dir.join("model"), block_size: BlockSize::new(block_bytes) };
+        ossc_modeldir::DirConfig { model_dir: dir.join("model"), block_size: BlockSize::new(block_bytes) };
     Arc::new(ModelFiles::open(&config, vec![object("part-0", blocks * block_bytes)]).unwrap())
 }
 

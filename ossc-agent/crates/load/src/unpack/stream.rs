@@ -58,7 +58,7 @@ impl LayerStreams {
         layers: Vec<Object>,
     ) -> Result<Self> {
         let model = Arc::new(files.streams(layers)?);
-        let settings = ossc_fetch::Config {
+        let settings = ossc_fetch::FetchConfig {
             // Use at most one connection per block. Additional connections would often be idle, and TCP slows a
             // connection down after it was idle (RFC 5681, section 4.1).
             max_connections: spec.fetch.max_connections.min(MAX_BLOCKS),

@@ -13,7 +13,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::fcntl::{FallocateFlags, fallocate};
 use tempfile::TempDir;
 
-use super::super::{Config, Error, File, ModelFiles, StartOptions, Syncer, open};
+use super::super::{DirConfig, Error, File, ModelFiles, StartOptions, Syncer, open};
 use super::scratch::{
     B, BOOT, Mount, block_bytes, blocks, complete, fill_block, object, ready_blocks_are_right, version,
 };
@@ -65,7 +65,7 @@ impl Disk {
     }
 
     fn open(&self, object: &Object) -> ModelFiles {
-        let config = Config { model_dir: self.root().join("model"), block_size: None };
+        let config = DirConfig { model_dir: self.root().join("model"), block_size: None };
         ModelFiles::open_in_boot(&config, vec![object.clone()], BOOT).unwrap()
     }
 }
@@ -215,8 +215,8 @@ impl FailingDisk {
         Self { disk, limit, _backing: backing }
     }
 
-    fn config(&self) -> Config {
-        Config { model_dir: self.disk.root().join("model"), block_size: None }
+    fn config(&self) -> DirConfig {
+        DirConfig { model_dir: self.disk.root().join("model"), block_size: None }
     }
 
     fn sync(&self) {
@@ -355,7 +355,7 @@ fn overflow_during_writeback_survives_a_power_loss() {
 fn overflow_leaves_a_full_disk_and_a_shortened_file_to_pwrite() {
     for file_system in ["ext4", "xfs"] {
         let disk = Disk::new(file_system);
-        let config = Config { model_dir: disk.root().join("model"), block_size: None };
+        let config = DirConfig { model_dir: disk.root().join("model"), block_size: None };
         let model_files = ModelFiles::open(&config, vec![blocks("full", 3), blocks("short", 3)]).unwrap();
         let [full, short] = model_files.files() else { panic!("there are two files") };
 
@@ -402,7 +402,7 @@ fn a_name_survives_a_power_loss_only_with_its_bytes() {
     for file_system in ["ext4", "xfs"] {
         for skips_sync in [false, true] {
             let disk = Disk::new(file_system);
-            let config = Config { model_dir: disk.root().join("model"), block_size: None };
+            let config = DirConfig { model_dir: disk.root().join("model"), block_size: None };
             let options = StartOptions { skips_sync, ..StartOptions::default() };
             let model_files = open::open(&config, vec![blocks("a", 3)], options, BOOT).unwrap();
             let file = &model_files.files()[0];
@@ -422,7 +422,7 @@ fn a_name_survives_a_power_loss_only_with_its_bytes() {
 #[test]
 fn the_syncer_stores_each_file_while_others_are_incomplete() {
     let disk = Disk::new("ext4");
-    let config = Config { model_dir: disk.root().join("model"), block_size: None };
+    let config = DirConfig { model_dir: disk.root().join("model"), block_size: None };
     let objects = vec![blocks("a", 3), blocks("b", 3)];
     let model_files = Arc::new(ModelFiles::open_in_boot(&config, objects, BOOT).unwrap());
     let (reports, synced) = mpsc::channel();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 
-use super::super::{Config, Error, ModelFiles, recorded_objects};
+use super::super::{DirConfig, Error, ModelFiles, recorded_objects};
 use super::scratch::{
     B, BOOT, KINDS, Kind, Mount, Scratch, blocks, complete, fill_block, loaded, object, version,
 };
@@ -71,7 +71,7 @@ fn invalid_object_names_are_rejected() {
 
 #[test]
 fn unsupported_file_system_is_rejected() {
-    let config = Config { model_dir: PathBuf::from("/proc"), block_size: None };
+    let config = DirConfig { model_dir: PathBuf::from("/proc"), block_size: None };
     let error = ModelFiles::open(&config, vec![blocks("a", 1)]).unwrap_err();
     assert_eq!(
         parts(&error.to_string()),

@@ -11,7 +11,7 @@ use crc_fast::{CrcAlgorithm, checksum};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
-use super::super::{Config, Error, File, Location, ModelFiles, StartOptions, open};
+use super::super::{DirConfig, Error, File, Location, ModelFiles, StartOptions, open};
 use ossc_base::{BlockIndex, BlockSize, ByteRange, ETag, Object};
 
 pub(super) const B: u64 = 2 << 20;
@@ -31,7 +31,7 @@ pub(super) const KINDS: [Kind; 2] = [Kind::Disk, Kind::Tmpfs];
 /// A model directory that is removed after the test.
 pub(super) struct Scratch {
     outer: TempDir,
-    pub(super) config: Config,
+    pub(super) config: DirConfig,
 }
 
 impl Scratch {
@@ -44,7 +44,7 @@ impl Scratch {
             Kind::Tmpfs => tempfile::tempdir_in("/dev/shm").unwrap(),
         };
         let model_dir = outer.path().join("model");
-        Self { outer, config: Config { model_dir, block_size: None } }
+        Self { outer, config: DirConfig { model_dir, block_size: None } }
     }
 
     pub(super) fn outer(&self) -> &Path {
@@ -207,7 +207,11 @@ pub(super) fn version(object: &Object, etag: &str) -> Object {
 
 impl ModelFiles {
     /// `open` with a given boot id, which simulates a reboot.
-    pub(super) fn open_in_boot(config: &Config, objects: Vec<Object>, boot_id: &str) -> Result<Self, Error> {
+    pub(super) fn open_in_boot(
+        config: &DirConfig,
+        objects: Vec<Object>,
+        boot_id: &str,
+    ) -> Result<Self, Error> {
         open::open(config, objects, StartOptions::default(), boot_id)
     }
 

@@ -11,7 +11,7 @@ mod settings;
 mod signer;
 pub(crate) mod url;
 
-use crate::config::{Config, Kind};
+use crate::config::{Kind, SourceConfig};
 use crate::error::Error;
 use crate::provider::{Provider, Reaction};
 use ossc_base::env_vars;
@@ -109,7 +109,7 @@ static PROVIDER: Provider = Provider {
 };
 
 /// Returns a general hint if the service refused a request, or did not find the container or the blob.
-fn advice(error: &Error, config: &Config, _is_listing: bool) -> Option<String> {
+fn advice(error: &Error, config: &SourceConfig, _is_listing: bool) -> Option<String> {
     if !matches!(error.service()?.status, 401 | 403 | 404 | 409) {
         return None;
     }

@@ -7,7 +7,7 @@ pub(crate) mod head;
 pub(crate) mod listing;
 pub(crate) mod page;
 
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::location::{Location, Parsed};
@@ -16,7 +16,7 @@ use crate::provider::Reaction;
 /// Suggests what the user can do about an error. Returns `None` if there is no advice.
 ///
 /// `permission` names the permission that the request needs. `keys` names the settings that supply credentials.
-pub(crate) fn advice(error: &Error, source: &Config, permission: &str, keys: &str) -> Option<String> {
+pub(crate) fn advice(error: &Error, source: &SourceConfig, permission: &str, keys: &str) -> Option<String> {
     // `service` is the store's error response, if the store has answered at all.
     let service = error.service();
     if service.is_some_and(|service| service.is_about_keys()) {

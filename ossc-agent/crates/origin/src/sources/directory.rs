@@ -11,7 +11,7 @@ mod overlap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::config::{Config, Kind};
+use crate::config::{Kind, SourceConfig};
 use crate::credentials::source::CredentialSource;
 use crate::directory::{Directory, DirectoryAccess, PROVIDER};
 use crate::error::{Error, Result};
@@ -84,7 +84,7 @@ fn split_path(path: &str) -> Parsed {
 }
 
 /// Clears the settings that apply only to servers, and decides as which user the directory is read.
-fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     config.endpoint = String::new();
     config.region = None;
     config.credentials = CredentialSource::Anonymous;
@@ -92,7 +92,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
     Ok(())
 }
 
-impl Config {
+impl SourceConfig {
     /// Returns the path of the source, if the source is a directory or a file on this machine.
     #[must_use]
     pub fn path(&self) -> Option<PathBuf> {
@@ -100,9 +100,9 @@ impl Config {
     }
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let step = "switch to the user who called sudo to read";
     let failed = |source| Error::File { target: config.url(), step, source, advice: String::new() };
-    let Config { bucket, prefix, access, request_timeout, .. } = config.clone();
+    let SourceConfig { bucket, prefix, access, request_timeout, .. } = config.clone();
     Directory::open(bucket, prefix, access, request_timeout, observer).map(Source::Directory).map_err(failed)
 }

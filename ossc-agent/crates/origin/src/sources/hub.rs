@@ -11,7 +11,7 @@ pub(crate) mod url;
 
 use std::path::{Path, PathBuf};
 
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::provider::{Provider, Reaction, Row};
@@ -67,7 +67,7 @@ pub(crate) const fn provider(name: &'static str, scheme: &'static str, id_prefix
 
 /// Suggests what to do about an error. `token` and `address` are the names of the environment variables from which the
 /// hub's clients read the token and the endpoint.
-pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str) -> Option<String> {
+pub(crate) fn advice(error: &Error, source: &SourceConfig, token: &str, address: &str) -> Option<String> {
     // The storage server behind the hub has failed, which no setting of the user can fix.
     if error.service().is_some_and(|service| service.is_outage) {
         return None;
@@ -117,7 +117,7 @@ pub(crate) fn advice(error: &Error, source: &Config, token: &str, address: &str)
 /// The token comes from `--credentials-file`, or else it is `client_token`, which the hub's own client would use.
 /// Public models need no token.
 pub(crate) fn configure(
-    config: &mut Config,
+    config: &mut SourceConfig,
     settings: &mut Settings<'_>,
     endpoint: &str,
     client_token: Option<CredentialSource>,
@@ -143,7 +143,7 @@ pub(crate) fn configure(
 }
 
 /// Returns the token from the first of this hub's token variables, such as `HF_TOKEN`, that is set.
-pub(crate) fn token_in_variables(config: &Config, settings: &Settings<'_>) -> Option<CredentialSource> {
+pub(crate) fn token_in_variables(config: &SourceConfig, settings: &Settings<'_>) -> Option<CredentialSource> {
     let from_variable =
         |name: &&'static str| Some(CredentialSource::Token(Secret::new(settings.first_word(name)?), name));
     config.kind.key_variables.iter().find_map(from_variable)

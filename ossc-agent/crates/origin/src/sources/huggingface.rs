@@ -19,7 +19,7 @@ use crate::saved::{Commit, SavedVersion};
 use crate::session::Session;
 
 use super::hub::{self, expand, url};
-use crate::config::{ClientCache, Config, Kind};
+use crate::config::{ClientCache, Kind, SourceConfig};
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, ErrorResponse, Result, ServiceError};
 use crate::http_source::HttpSource;
@@ -65,7 +65,7 @@ pub static HUGGING_FACE: Kind = Kind {
 };
 
 /// Fills in the settings of a Hugging Face source from the environment.
-fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
 
     // Regions exist only for object stores.
@@ -79,7 +79,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 /// Returns the token that huggingface_hub would send (`get_token_to_send` in its `utils/_headers.py`).
 ///
 /// `--credentials env` and `--credentials file` ask for the token in that place, which is then not an implicit one.
-fn client_token(config: &Config, settings: &Settings<'_>) -> Option<CredentialSource> {
+fn client_token(config: &SourceConfig, settings: &Settings<'_>) -> Option<CredentialSource> {
     let env = settings.env;
     let in_variables = hub::token_in_variables(config, settings);
 
@@ -180,7 +180,7 @@ struct LargeFile {
     oid: String,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
     repository.session.routes.hub_origins = HUB_ORIGINS;
     let xet = config.uses_xet.then(OnceLock::new);

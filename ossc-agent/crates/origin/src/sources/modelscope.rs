@@ -20,7 +20,7 @@ use crate::saved::SavedVersion;
 use crate::session::Session;
 
 use super::hub::{self, expand, url};
-use crate::config::{ClientCache, Config, Kind};
+use crate::config::{ClientCache, Kind, SourceConfig};
 use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
 use crate::error::Result;
 use crate::http_source::HttpSource;
@@ -75,7 +75,7 @@ fn parse_url(text: &str) -> Option<Parsed> {
 ///
 /// The region matters because the hub serves the files from its storage in that region, if the request states the
 /// region.
-fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     let first_of = |names: [&str; 2]| names.into_iter().find_map(|name| env.get(name));
 
@@ -198,7 +198,7 @@ struct Entry {
     committed_date: Option<u64>,
 }
 
-fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let mut repository = Repository::open(config, HEADERS, observer)?;
     // Requests name a branch or a tag and not a commit, so a file may change during the download.
     repository.session.routes.is_mutable = true;

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 
 use nix::unistd::getuid;
 
-use crate::config::{Config, Kind};
+use crate::config::{Kind, SourceConfig};
 use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::provider::{Provider, Reaction};
@@ -81,7 +81,7 @@ pub(crate) static OCI: Kind = Kind {
 };
 
 /// Chooses the registry's endpoint and the source of the credentials.
-fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
     if config.endpoint.is_empty() {
         config.endpoint = reference::endpoint(&config.bucket);
@@ -119,7 +119,7 @@ fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), Set
 ///
 /// containers-auth.json(5) lists Podman's files. The file in /run/containers comes from `pkg/docker/config` of
 /// github.com/containers/image.
-fn usual_file(config: &Config, settings: &Settings<'_>) -> Option<PathBuf> {
+fn usual_file(config: &SourceConfig, settings: &Settings<'_>) -> Option<PathBuf> {
     let path_in = |variable| settings.env.get(variable).map(PathBuf::from);
     let in_home = |folder| Some(settings.engine_home.as_ref()?.join(folder));
     let podman_file = |folder: PathBuf| folder.join("containers/auth.json");

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use self::domain::AliyunEndpoint;
 use self::endpoint::check_bucket;
 use super::bucket::{advice, after_scheme, checked};
-use crate::config::{Config, Kind};
+use crate::config::{Kind, SourceConfig};
 use crate::credentials::instance_role::{ALIBABA_CLOUD, InstanceRole};
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
@@ -102,7 +102,7 @@ const PROFILE: &str = "ALIBABA_CLOUD_PROFILE";
 /// - The role of the virtual machine (ECS instance), if the settings name that role.
 ///
 /// Without any of them, requests are anonymous.
-fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     if config.endpoint.is_empty() {
         let flag = "--endpoint or --oss-endpoint";
         return Err(SettingError::Missing {

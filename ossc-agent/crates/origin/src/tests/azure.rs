@@ -5,11 +5,12 @@ use super::*;
 use crate::sources::azure::page;
 
 /// The settings for a URL with these variables.
-fn configured(url: &str, env: &[(&str, &str)]) -> Result<Config, SettingError> {
+fn configured(url: &str, env: &[(&str, &str)]) -> Result<SourceConfig, SettingError> {
     let (kind, location) = parse_url(url).unwrap();
     let (location, env) = (location.unwrap(), env.to_vec());
     let endpoint = location.endpoint.clone().unwrap_or_default();
-    let mut config = Config { kind, bucket: location.bucket.clone(), ..config(&endpoint, &location.prefix) };
+    let mut config =
+        SourceConfig { kind, bucket: location.bucket.clone(), ..config(&endpoint, &location.prefix) };
     let mut settings =
         Settings { has_endpoint_in_url: !endpoint.is_empty(), location, ..Settings::new(&env) };
     (kind.configure)(&mut config, &mut settings).map(|()| config)

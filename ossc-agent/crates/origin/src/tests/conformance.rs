@@ -16,7 +16,7 @@ const NAMES: [&str; 3] = ["100% a+b&c.json", "large.safetensors", "sub/模型.tx
 const LARGE: u64 = 5 << 20;
 
 /// A server of this kind with a model, and the settings that a user's URL and variables give for it.
-fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
+fn start(kind: &'static Kind, secret: &str) -> (Server, SourceConfig) {
     let (dialect, bucket, prefix, [id, key]) = match kind.scheme {
         "oss" => (Dialect::Oss, "models", "m/", ["OSS_ACCESS_KEY_ID", "OSS_ACCESS_KEY_SECRET"]),
         "s3" => (Dialect::S3, "models", "m/", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]),
@@ -39,7 +39,7 @@ fn start(kind: &'static Kind, secret: &str) -> (Server, Config) {
     let (found, location) = parse_url(&format!("{}://{bucket}/{prefix}", kind.scheme)).unwrap();
     let Location { bucket, prefix, revision, .. } = location.unwrap();
     let mut config =
-        Config { kind: found, bucket, revision, region: None, ..config(&server.endpoint(), &prefix) };
+        SourceConfig { kind: found, bucket, revision, region: None, ..config(&server.endpoint(), &prefix) };
     let of_docker =
         serde_json::json!({"auths": {server.endpoint(): {"username": ACCESS_KEY_ID, "password": secret}}});
     let secret = &if dialect == Dialect::Registry { of_docker.to_string() } else { secret.clone() };
@@ -55,7 +55,7 @@ fn servers() -> impl Iterator<Item = &'static Kind> {
 }
 
 /// A source of any kind, and its server or folder. That is a snapshot of a hub's cache, whose links tell the digests.
-fn start_any(kind: &'static Kind) -> (Box<dyn Any>, Config) {
+fn start_any(kind: &'static Kind) -> (Box<dyn Any>, SourceConfig) {
     if *kind != DIRECTORY {
         let (server, config) = start(kind, ACCESS_KEY_SECRET);
         return (Box::new(server), config);
@@ -72,7 +72,7 @@ fn start_any(kind: &'static Kind) -> (Box<dyn Any>, Config) {
     }
     let Location { bucket, prefix, .. } =
         parse_url(&format!("file://{}/m/", cache.path().display())).unwrap().1.unwrap();
-    (Box::new(cache), Config { kind, bucket, ..config("", &prefix) })
+    (Box::new(cache), SourceConfig { kind, bucket, ..config("", &prefix) })
 }
 
 fn contents(name: &str) -> Vec<u8> {
@@ -185,7 +185,7 @@ async fn a_wrong_secret_is_named_by_its_variable_and_never_shown() {
 async fn a_prefix_without_objects_is_an_error() {
     for kind in KINDS {
         let (_source, config) = start_any(kind);
-        let listed = Client::new(Config { prefix: "other".to_owned(), ..config }).unwrap().list().await;
+        let listed = Client::new(SourceConfig { prefix: "other".to_owned(), ..config }).unwrap().list().await;
         let is_right = match &listed {
             Err(Error::File { source, .. }) => {
                 **kind == DIRECTORY && source.kind() == std::io::ErrorKind::NotFound

@@ -146,7 +146,7 @@ async fn request_payer_header_is_sent_with_each_request() {
         false => page(&["m%2Fx"], None),
     });
     for request_payer in [true, false] {
-        let config = Config { request_payer, ..config(&server.url, "m") };
+        let config = SourceConfig { request_payer, ..config(&server.url, "m") };
         let client = Client::new(config).unwrap();
         let found = client.list().await.unwrap();
         // The server does not support ranges; the test only needs the request.
@@ -177,7 +177,8 @@ async fn cname_requests_omit_the_bucket_from_the_path() {
     let server = MockServer::start(|_| response(200, HEAD_OF_OBJECT, ""));
     let endpoint = server.url.replace("127.0.0.1", "localhost");
     let client =
-        Client::new(Config { addressing: Some(AddressingStyle::Cname), ..config(&endpoint, "") }).unwrap();
+        Client::new(SourceConfig { addressing: Some(AddressingStyle::Cname), ..config(&endpoint, "") })
+            .unwrap();
     client.head(&Object { key: "m/x y".to_owned(), ..object(0) }).await.unwrap();
     let seen = server.requests().remove(0);
     assert!(seen.head.starts_with("HEAD /m/x%20y HTTP/1.1\r\n"), "{}", seen.head);

@@ -87,8 +87,8 @@ async fn ranged_get_signs_v1_without_region_and_not_when_anonymous() {
         None => MockResponse::Send(error_reply(403, "AccessDenied", "Mon, 21 Dec 2026 00:00:00 GMT")),
     });
     let range = ByteRange::new(5, 9);
-    let v1 = Config { region: None, ..config(&server.url, "") };
-    let anonymous = Config { credentials: CredentialSource::Anonymous, ..config(&server.url, "") };
+    let v1 = SourceConfig { region: None, ..config(&server.url, "") };
+    let anonymous = SourceConfig { credentials: CredentialSource::Anonymous, ..config(&server.url, "") };
     for config in [v1, anonymous] {
         let mut connection = Client::new(config).unwrap().connection(None);
         assert_eq!(read_range(&mut connection, range).await.unwrap(), bytes_of(range));
@@ -427,7 +427,8 @@ async fn rejected_credentials_are_reloaded_once() {
             false => serve_range(seen),
         }
     });
-    let config = Config { credentials: CredentialSource::File(path.clone()), ..config(&server.url, "") };
+    let config =
+        SourceConfig { credentials: CredentialSource::File(path.clone()), ..config(&server.url, "") };
     let range = ByteRange::new(0, 5);
     let mut connection = Client::new(config.clone()).unwrap().connection(None);
     assert_eq!(read_range(&mut connection, range).await.unwrap(), bytes_of(range));

@@ -14,12 +14,12 @@ const LOGIN: &str =
     r#"{"type": "authorized_user", "quota_project_id": "of-login", "token_uri": "http://inner/"}"#;
 
 /// The settings for `gs://` at an endpoint, unless they are refused. The home directory has a login of `gcloud`.
-fn configured(endpoint: &str, choice: &str, env: &[(&str, &str)]) -> Option<Config> {
+fn configured(endpoint: &str, choice: &str, env: &[(&str, &str)]) -> Option<SourceConfig> {
     let home = tempfile::tempdir().unwrap();
     fs::create_dir_all(home.path().join(".config/gcloud")).unwrap();
     fs::write(home.path().join(".config/gcloud/application_default_credentials.json"), LOGIN).unwrap();
     let (location, env) = (parse_url("gs://models/").unwrap().1.unwrap(), env.to_vec());
-    let mut config = Config { kind: &S3, request_payer: true, ..config(endpoint, "") };
+    let mut config = SourceConfig { kind: &S3, request_payer: true, ..config(endpoint, "") };
     let home = Some(home.path().to_owned());
     let mut settings =
         Settings { has_endpoint_in_url: true, location, home, credentials: choice, ..Settings::new(&env) };

@@ -12,7 +12,7 @@ const SMALL: &str = "onnx/a b+c.json";
 pub(super) const LARGE: &str = "model.safetensors";
 const SIZE: u64 = 3 << 20;
 
-pub(super) fn start(store: Store, hub: HubConfig) -> (Server, Config) {
+pub(super) fn start(store: Store, hub: HubConfig) -> (Server, SourceConfig) {
     let bucket = "org/model-1.5".to_owned();
     let server = oss_server::Config {
         dialect: store,
@@ -26,7 +26,7 @@ pub(super) fn start(store: Store, hub: HubConfig) -> (Server, Config) {
     server.put(SMALL, oss_server::Object::bytes("123456789"));
     server.put(LARGE, oss_server::Object::synthetic(1, SIZE));
     server.put("pytorch_model.bin", oss_server::Object::synthetic(2, SIZE));
-    let config = Config {
+    let config = SourceConfig {
         kind: if store == Store::ModelScope { &MODELSCOPE } else { &HUGGING_FACE },
         bucket,
         include: vec!["*.json".to_owned(), "*.safetensors".to_owned()],
@@ -117,7 +117,7 @@ async fn modelscope_is_told_the_region_of_this_machine() {
         base_url: server.url.clone(),
         ..InstanceRole::new(&credentials::instance_role::ALIBABA_CLOUD)
     };
-    let config = Config {
+    let config = SourceConfig {
         kind: &MODELSCOPE,
         bucket: "org/name".to_owned(),
         region: None,
@@ -192,8 +192,12 @@ async fn a_listing_with_hidden_ids_is_that_of_a_gated_model() {
         )
     });
     let credentials = CredentialSource::Anonymous;
-    let config =
-        Config { kind: &HUGGING_FACE, bucket: "a/b".to_owned(), credentials, ..config(&server.url, "") };
+    let config = SourceConfig {
+        kind: &HUGGING_FACE,
+        bucket: "a/b".to_owned(),
+        credentials,
+        ..config(&server.url, "")
+    };
     let error = Client::new(config).unwrap().list().await.unwrap_err();
     assert!(error.to_string().contains("HF_TOKEN") && !error.is_retryable(), "{error}");
     assert!(error.service().is_some_and(|service| matches!(service.status, 401 | 403)), "{error:?}");
@@ -251,7 +255,7 @@ async fn a_slow_hub_is_asked_once_even_if_the_request_is_given_up() {
             MockResponse::Send(head.into_bytes())
         }
     });
-    let config = Config {
+    let config = SourceConfig {
         kind: &HUGGING_FACE,
         bucket: "org/name".to_owned(),
         region: None,
@@ -288,7 +292,7 @@ async fn the_address_in_a_redirect_is_in_no_message() {
             format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\n\r\n{body}").into_bytes(),
         )
     });
-    let config = Config {
+    let config = SourceConfig {
         kind: &HUGGING_FACE,
         bucket: "org/name".to_owned(),
         region: None,
@@ -304,7 +308,7 @@ async fn the_address_in_a_redirect_is_in_no_message() {
 async fn refusals_of_a_hub_say_what_to_do() {
     let gated = HubConfig { gated: true, ..HubConfig::default() };
     let (_server, config) = start(Store::HuggingFace, gated);
-    let anonymous = Config { credentials: CredentialSource::Anonymous, ..config.clone() };
+    let anonymous = SourceConfig { credentials: CredentialSource::Anonymous, ..config.clone() };
     let client = Client::new(anonymous.clone()).unwrap();
     let object = client.list().await.unwrap().remove(0);
     let error = read(&mut client.connection(None), &object, ByteRange::new(0, 1)).await.unwrap_err();
@@ -317,34 +321,34 @@ async fn refusals_of_a_hub_say_what_to_do() {
     let token = |text| CredentialSource::Token(Secret::new(text), "TOKEN");
     for (config, part) in [
         (
-            Config { bucket: "org/other".to_owned(), ..anonymous.clone() },
+            SourceConfig { bucket: "org/other".to_owned(), ..anonymous.clone() },
             "hf://org/other/: Hugging Face answered 401 RepoNotFound",
         ),
         (
-            Config { bucket: "org/other".to_owned(), ..config.clone() },
+            SourceConfig { bucket: "org/other".to_owned(), ..config.clone() },
             "404 RepoNotFound: Repository not found (request id none)",
         ),
-        (Config { bucket: "org/other".to_owned(), ..config.clone() }, "check the name"),
+        (SourceConfig { bucket: "org/other".to_owned(), ..config.clone() }, "check the name"),
         (
-            Config { revision, ..anonymous },
+            SourceConfig { revision, ..anonymous },
             "hf://org/model-1.5@refs/pr/1/: Hugging Face answered 404 RevisionNotFound",
         ),
-        (Config { credentials: token("wrong"), ..config.clone() }, "the token is not valid"),
+        (SourceConfig { credentials: token("wrong"), ..config.clone() }, "the token is not valid"),
         (
-            Config { prefix: "none/".to_owned(), ..config.clone() },
+            SourceConfig { prefix: "none/".to_owned(), ..config.clone() },
             "hf://org/model-1.5/none/ matches no object",
         ),
     ] {
         let error = Client::new(config).unwrap().list().await.unwrap_err();
         assert!(error.to_string().contains(part) && !error.is_retryable(), "{error}");
     }
-    assert!(Client::new(Config { bucket: "org/../x".to_owned(), ..config }).is_err());
+    assert!(Client::new(SourceConfig { bucket: "org/../x".to_owned(), ..config }).is_err());
 }
 
 #[tokio::test]
 async fn the_name_of_a_repository_may_have_another_letter_case() {
     let (server, config) = start(Store::HuggingFace, HubConfig::default());
-    let client = Client::new(Config { bucket: "Org/Model-1.5".to_owned(), ..config }).unwrap();
+    let client = Client::new(SourceConfig { bucket: "Org/Model-1.5".to_owned(), ..config }).unwrap();
     let objects = client.list().await.unwrap();
     assert_eq!(objects.len(), 2);
     let small = read(&mut client.connection(None), &objects[1], ByteRange::new(0, 9)).await.unwrap();
@@ -358,11 +362,11 @@ async fn a_path_in_a_repository_is_a_file_or_a_folder() {
     for (prefix, name) in
         [("onnx/", "a b+c.json"), ("onnx", "a b+c.json"), (SMALL, "a b+c.json"), (LARGE, LARGE)]
     {
-        let config = Config { prefix: prefix.to_owned(), include: Vec::new(), ..config.clone() };
+        let config = SourceConfig { prefix: prefix.to_owned(), include: Vec::new(), ..config.clone() };
         let objects = Client::new(config).unwrap().list().await.unwrap();
         assert_eq!(objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), [name], "{prefix}");
     }
-    let default = Config { include: Vec::new(), ..config };
+    let default = SourceConfig { include: Vec::new(), ..config };
     let listing = Client::new(default).unwrap().list_with_archived().await.unwrap();
     assert_eq!((listing.objects.len(), listing.excluded.len()), (1, 2), "one format of the weights");
 }

@@ -8,7 +8,10 @@ const LISTING: &str = "<ListBucketResult><IsTruncated>false</IsTruncated><Conten
     2026-01-02T03:04:05.000Z</LastModified><ETag>\"AB\"</ETag><Size>7</Size></Contents></ListBucketResult>";
 
 /// A server that answers GetBucketLocation with `location`, and a client without a region.
-fn server_and_client_without_region(location: &'static str, change: fn(&mut Config)) -> (MockServer, Client) {
+fn server_and_client_without_region(
+    location: &'static str,
+    change: fn(&mut SourceConfig),
+) -> (MockServer, Client) {
     let server = MockServer::start(move |seen| {
         let body = if seen.head.contains("/?location ") { location } else { LISTING };
         let status = if body.contains("<Error>") { 403 } else { 200 };
@@ -16,7 +19,7 @@ fn server_and_client_without_region(location: &'static str, change: fn(&mut Conf
             format!("HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into_bytes(),
         )
     });
-    let mut config = Config { region: None, ..config(&server.url, "m/") };
+    let mut config = SourceConfig { region: None, ..config(&server.url, "m/") };
     change(&mut config);
     let client = Client::new(config).unwrap();
     (server, client)
@@ -31,7 +34,7 @@ fn signed_regions(server: &MockServer) -> Vec<String> {
 }
 
 /// Lists twice with these settings and returns the regions of the signatures.
-async fn signed_regions_after_listing(location: &'static str, change: fn(&mut Config)) -> Vec<String> {
+async fn signed_regions_after_listing(location: &'static str, change: fn(&mut SourceConfig)) -> Vec<String> {
     let (server, client) = server_and_client_without_region(location, change);
     client.list().await.unwrap();
     client.list().await.unwrap();
@@ -70,7 +73,7 @@ async fn region_is_discovered_before_the_first_read() {
 async fn a_refused_signature_v1_is_named() {
     let server = MockServer::start(|_| MockResponse::Send(error_reply(403, "AccessDenied", "")));
     for signature_v1 in [false, true] {
-        let error = Client::new(Config { signature_v1, ..config(&server.url, "") })
+        let error = Client::new(SourceConfig { signature_v1, ..config(&server.url, "") })
             .unwrap()
             .list()
             .await

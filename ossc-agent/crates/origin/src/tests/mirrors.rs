@@ -84,7 +84,7 @@ async fn a_mirror_is_followed_and_the_token_goes_only_to_hugging_face() {
         ("other.example", false),
     ] {
         let server = MockServer::with_tls(Some(tls.clone()), move |request| answer(request, hub));
-        let config = Config {
+        let config = SourceConfig {
             kind: &HUGGING_FACE,
             bucket: "org/name".to_owned(),
             uses_xet: true,

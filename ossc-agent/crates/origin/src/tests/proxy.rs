@@ -13,14 +13,14 @@ const BASIC: &str = "Basic dXNlcjpwYXNzQGh1c2g=";
 
 fn client(endpoint: &str, proxy: &str) -> Client {
     let proxy = proxy.replace("http://", &format!("http://{USER}@"));
-    Client::new(Config { proxy: Some(Secret::new(&proxy)), ..config(endpoint, "") }).unwrap()
+    Client::new(SourceConfig { proxy: Some(Secret::new(&proxy)), ..config(endpoint, "") }).unwrap()
 }
 
 #[test]
 fn invalid_proxy_is_refused_without_its_password() {
     for proxy in ["https://u:hush@host:1", "http://u:hush@host:1/path", "http://:hush@host:1"] {
         let proxy = Some(Secret::new(proxy));
-        let error = Client::new(Config { proxy, ..config("http://oss.invalid", "") }).unwrap_err();
+        let error = Client::new(SourceConfig { proxy, ..config("http://oss.invalid", "") }).unwrap_err();
         let message = error_message(&error);
         assert!(message.contains("origin proxy") && !message.contains("hush"), "{message}");
     }

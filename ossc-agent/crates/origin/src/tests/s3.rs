@@ -6,8 +6,8 @@ use ossc_base::{ByteRange, Polynomial};
 
 const NO_REGION: &str = "HTTP/1.1 403 X\r\nContent-Length: 0\r\n\r\n";
 
-fn s3(server: &MockServer) -> Config {
-    Config { kind: &S3, ..config(&server.url, "m/") }
+fn s3(server: &MockServer) -> SourceConfig {
+    SourceConfig { kind: &S3, ..config(&server.url, "m/") }
 }
 
 fn reply(status: u16, headers: &str, body: &str) -> MockResponse {
@@ -100,7 +100,7 @@ async fn the_region_comes_from_an_unsigned_request_or_from_an_error() {
     for (region, expected) in
         [(None, &["", "eu-west-1"][..]), (Some("us-east-2"), &["", "eu-west-1", "us-east-2", "eu-west-1"])]
     {
-        let config = Config { region: region.map(str::to_owned), ..s3(&server) };
+        let config = SourceConfig { region: region.map(str::to_owned), ..s3(&server) };
         Client::new(config).unwrap().list().await.unwrap();
         assert_eq!(signed_regions(&server), expected);
     }
@@ -112,7 +112,7 @@ async fn a_wrong_region_is_corrected_once() {
         (0, 0) => MockResponse::Send(NO_REGION.as_bytes().to_vec()),
         _ => error(400, "AuthorizationHeaderMalformed", "<Region>elsewhere</Region>"),
     });
-    let error = Client::new(Config { region: None, ..s3(&server) }).unwrap().list().await.unwrap_err();
+    let error = Client::new(SourceConfig { region: None, ..s3(&server) }).unwrap().list().await.unwrap_err();
     assert!(!error.is_retryable(), "{error}");
     assert_eq!(signed_regions(&server), ["", "us-east-1", "elsewhere"]);
 }
@@ -130,7 +130,7 @@ async fn a_head_without_a_reason_is_explained_by_a_listing() {
         }
     });
     let prefix = "m/model.gguf".to_owned();
-    let config = Config { prefix, region: Some("us-east-1".to_owned()), ..s3(&server) };
+    let config = SourceConfig { prefix, region: Some("us-east-1".to_owned()), ..s3(&server) };
     // The object is found, and is an empty file in this response.
     let error = Client::new(config).unwrap().list().await.unwrap_err();
     assert!(error.to_string().contains("AuthorizationHeaderMalformed"), "{error}");
@@ -260,7 +260,7 @@ async fn a_composite_checksum_gets_the_sizes_of_its_parts() {
 async fn a_range_with_status_200_from_an_endpoint_with_a_path_is_taken() {
     let server =
         MockServer::start(|_| reply(200, &format!("ETag: {ETAG}\r\nContent-Range: bytes 2-4/9\r\n"), "345"));
-    let client = Client::new(Config { endpoint: format!("{}/s3", server.url), ..s3(&server) }).unwrap();
+    let client = Client::new(SourceConfig { endpoint: format!("{}/s3", server.url), ..s3(&server) }).unwrap();
     let mut connection = client.connection(None);
     let mut body = connection.get(&object(9), ossc_base::ByteRange::new(2, 5)).await.unwrap();
     assert_eq!(body.next(9).await.unwrap(), Some(&b"345"[..]));
@@ -289,17 +289,17 @@ async fn google_gets_the_token_of_the_machine() {
         _ if header(&seen.head, "authorization") == Some("Bearer TOK") => page(&["m/a"], ""),
         _ => error(403, "AccessDenied", ""),
     });
-    let mut config = Config { endpoint: "https://storage.googleapis.com".to_owned(), ..s3(&server) };
+    let mut config = SourceConfig { endpoint: "https://storage.googleapis.com".to_owned(), ..s3(&server) };
     let env = vec![("GCE_METADATA_HOST", server.url.trim_start_matches("http://"))];
     (S3.configure)(&mut config, &mut Settings { has_endpoint_in_url: true, ..Settings::new(&env) }).unwrap();
-    let client = Client::new(Config { endpoint: server.url.clone(), ..config }).unwrap();
+    let client = Client::new(SourceConfig { endpoint: server.url.clone(), ..config }).unwrap();
     assert_eq!(client.list().await.unwrap().len(), 1);
 }
 
 #[tokio::test]
 async fn the_proxy_of_the_environment_gets_the_requests() {
     let proxy = MockServer::start(|_| page(&["m/a"], ""));
-    let mut config = Config { endpoint: "http://store.invalid".to_owned(), ..s3(&proxy) };
+    let mut config = SourceConfig { endpoint: "http://store.invalid".to_owned(), ..s3(&proxy) };
     config.proxy_variables = Settings::new(&vec![("http_proxy", proxy.url.as_str())]).proxy_variables();
     assert_eq!(Client::new(config).unwrap().list().await.unwrap().len(), 1);
     assert!(proxy.request_lines()[0].starts_with("GET http://store.invalid/examplebucket/?"));

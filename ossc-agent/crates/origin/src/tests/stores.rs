@@ -12,7 +12,7 @@ use ossc_http::request_observer::RequestObserver;
 /// Keys that a store could encode wrongly, in order.
 const KEYS: [&str; 6] = ["m/100%.bin", "m/a b+c.gguf", "m/a%20b", "m/a&amp;b", "m/sub/'x'", "m/模型.gguf"];
 
-fn start(store: Store) -> (Server, Config) {
+fn start(store: Store) -> (Server, SourceConfig) {
     let server = Server::start(oss_server::Config {
         dialect: store,
         page_limit: Some(2),
@@ -27,7 +27,7 @@ fn start(store: Store) -> (Server, Config) {
         security_token: None,
         expiration: None,
     };
-    let config = Config {
+    let config = SourceConfig {
         kind: if store.is_s3() { &S3 } else { &OSS },
         bucket: "test-bucket".to_owned(),
         region: None,
@@ -40,7 +40,7 @@ fn start(store: Store) -> (Server, Config) {
 }
 
 /// A client that takes the server for the one at this host.
-fn client(config: Config, host: Option<&str>) -> Client {
+fn client(config: SourceConfig, host: Option<&str>) -> Client {
     let Some(host) = host.filter(|host| !host.is_empty()) else { return Client::new(config).unwrap() };
     let mut endpoint = resolve(&config.endpoint, &config.bucket, None, None).unwrap();
     endpoint.provider = (S3.provider)(host);
@@ -93,7 +93,7 @@ async fn faults_of_s3_are_corrected_as_those_of_oss() {
     for store in [Store::Oss, Store::S3] {
         let (server, config) = start(store);
         server.set_clock_offset(3600);
-        let client = Client::new(Config { region: Some("eu-west-1".to_owned()), ..config }).unwrap();
+        let client = Client::new(SourceConfig { region: Some("eu-west-1".to_owned()), ..config }).unwrap();
         if store == Store::Oss {
             assert!(client.list().await.is_err(), "OSS does not say which region is right");
             continue;
@@ -134,7 +134,7 @@ async fn objects_of_several_stores_are_one_model() {
     s3.put("m/a.bin", oss_server::Object::bytes("of S3"));
     let all = |second| Client::for_sources([&first, &second], Observers::default()).unwrap();
     // The patterns of one store do not apply to the other.
-    let client = all(Config { include: vec!["a.bin".to_owned()], ..second.clone() });
+    let client = all(SourceConfig { include: vec!["a.bin".to_owned()], ..second.clone() });
     let objects = client.list().await.unwrap();
     assert_eq!(
         objects.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(),

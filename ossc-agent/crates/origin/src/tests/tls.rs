@@ -51,7 +51,7 @@ async fn tls_trusts_the_ca_file_and_resumes_sessions() {
     let folder = tempfile::tempdir().unwrap();
     let ca_file = folder.path().join("ca.pem");
     std::fs::write(&ca_file, pem).unwrap();
-    let client = Client::new(Config { ca_file: Some(ca_file), ..config(&server.url, "") }).unwrap();
+    let client = Client::new(SourceConfig { ca_file: Some(ca_file), ..config(&server.url, "") }).unwrap();
     for _ in 0..2 {
         let mut connection = client.connection(None);
         for _ in 0..2 {
@@ -77,7 +77,7 @@ async fn tls_rejects_an_untrusted_certificate() {
     let folder = tempfile::tempdir().unwrap();
     let ca_file = folder.path().join("ca.pem");
     std::fs::write(&ca_file, other_pem).unwrap();
-    let client = Client::new(Config { ca_file: Some(ca_file), ..config(&server.url, "") }).unwrap();
+    let client = Client::new(SourceConfig { ca_file: Some(ca_file), ..config(&server.url, "") }).unwrap();
     let error = client.connection(None).get(&object(10), ByteRange::new(0, 10)).await.unwrap_err();
     assert!(matches!(error, Error::Transport { step: "connecting", .. }), "{error:?}");
     assert_eq!(server.requests().len(), 0);
@@ -104,7 +104,8 @@ async fn a_server_may_present_the_trusted_authority_itself() {
         std::fs::write(&file, if is_in_file { pem } else { authority(name, until).1 }).unwrap();
         let server = serve(tls);
         let client =
-            Client::new(Config { ca_file: Some(file.path().into()), ..config(&server.url, "") }).unwrap();
+            Client::new(SourceConfig { ca_file: Some(file.path().into()), ..config(&server.url, "") })
+                .unwrap();
         let error = client.connection(None).get(&object(1_500_000), ByteRange::new(0, 1_500_000)).await.err();
         let error = error.map(|error| ossc_base::error_chain(&error));
         assert!(

@@ -45,7 +45,7 @@ impl Reader {
             .zip(contents.chunks_mut(16 << 10))
             .for_each(|(seed, it)| synthetic::fill(seed, 0, &mut it[..random]));
         server.put(LARGE, oss_server::Object::bytes(contents.clone()));
-        let client = Client::new(Config { uses_xet: true, ..config }).unwrap();
+        let client = Client::new(SourceConfig { uses_xet: true, ..config }).unwrap();
         let object = client.list().await.unwrap().remove(0);
         Self { server, connection: client.connection(None), object, contents }
     }

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::time::{Duration, Instant};
 
 use crate::tests::config;
-use crate::{Config, Peers};
+use crate::{PeerConfig, Peers};
 use ossc_base::lock;
 
 const ANY_PORT: &str = "127.0.0.1:0";
@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start_at(listen: SocketAddr, seeds: &[SocketAddr]) -> Peers {
     let seeds = seeds.iter().map(ToString::to_string).collect();
-    Peers::seed(&Config { listen, seeds, ..config() }, &[], Vec::new()).unwrap()
+    Peers::seed(&PeerConfig { listen, seeds, ..config() }, &[], Vec::new()).unwrap()
 }
 
 fn start(seeds: &[SocketAddr]) -> Peers {

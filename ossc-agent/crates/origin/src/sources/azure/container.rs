@@ -10,7 +10,7 @@ use hyper::Method;
 
 use super::page;
 use super::signer::AzureSigner;
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::error::Result;
 use crate::http_source::{Ask, HttpSource};
 use crate::list::choose::Selection;
@@ -30,7 +30,7 @@ use ossc_http::uri;
 struct Container(Session);
 
 /// Creates the source for the container that `config` names.
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+pub(super) fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     // The bucket is written as `CONTAINER` or `CONTAINER@ACCOUNT`.
     let name = config.bucket.split('@').next().unwrap_or_default();
     let mut endpoint = config.plain_endpoint()?;

@@ -12,7 +12,7 @@
 
 use super::identity::{CERTIFICATE, SECRET, Selection, TOKEN_FILE, machine_identity, principal};
 use super::url::{account_at, check_bucket, is_azure_endpoint, is_sas};
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::Credentials;
 use crate::credentials::source::CredentialSource;
 use crate::settings::{SettingError, Settings};
@@ -64,7 +64,7 @@ impl<'a> ConnectionString<'a> {
 }
 
 /// Completes `config` with the account, the endpoint and the credentials.
-pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+pub(super) fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let bucket = config.bucket.clone();
     let endpoint = config.endpoint.clone();
     // The bucket is `CONTAINER` or `CONTAINER@ACCOUNT`.

@@ -8,14 +8,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::directory::ThreadPool;
 
 /// How long the check waits for the source's file system. If the file system hangs, the paths are only compared as
 /// text.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Config {
+impl SourceConfig {
     /// Returns true if it is safe to write a model into the directory `written`, and false if that could modify this
     /// source. A source that is not a path is always safe.
     ///

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use super::repository::{HubHeaders, Repository};
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::error::{Error, Result};
 use ossc_http::address::is_host_name;
 use ossc_http::request_observer::RequestObserver;
@@ -14,8 +14,12 @@ use ossc_http::uri;
 
 impl Repository {
     /// Validates the repository's name and region, and creates the HTTP session. Sends no request.
-    pub(crate) fn open(config: &Config, headers: HubHeaders, observer: Arc<RequestObserver>) -> Result<Self> {
-        let Config { bucket: name, region, .. } = config;
+    pub(crate) fn open(
+        config: &SourceConfig,
+        headers: HubHeaders,
+        observer: Arc<RequestObserver>,
+    ) -> Result<Self> {
+        let SourceConfig { bucket: name, region, .. } = config;
         // A hub's model is called `ORG/NAME`, or just `NAME`. A container registry has other rules, so its names are
         // not checked here.
         let is_part = |part: &str| is_host_name(part) && part.len() <= 96;

@@ -31,7 +31,7 @@ use super::manifest::{Layer, MEDIA_TYPES, Manifest, Packing};
 use super::overlay::{Change, Overlay};
 use super::reference::sha256;
 use super::tar::TarIndex;
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::cache::CredentialCache;
 use crate::credentials::source::CredentialSource;
 use crate::error::{Error, Result, sanitize_for_log};
@@ -127,7 +127,7 @@ struct Contents {
 }
 
 /// Creates the source for an `oci://` URL.
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+pub(super) fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let mut repository = Repository::open(config, HubHeaders::default(), observer)?;
     let session = &mut repository.session;
     if session.proxy.is_some() {

@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::domain::region_id;
 use super::endpoint::{advice_on_setting, resolve};
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Result, ServiceError};
@@ -54,7 +54,7 @@ struct LocationConstraint {
     region: String,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+pub(super) fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     let signer = OssSigner { is_v1: config.signature_v1, is_requester_pays: config.request_payer };
     let session = config.session(endpoint, signer, observer)?;

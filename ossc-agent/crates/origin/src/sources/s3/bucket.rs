@@ -18,7 +18,7 @@ use super::checksums::{Offered, offered};
 use super::endpoint::resolve;
 use super::parts::{self, PartRequests};
 use super::stores::DEFAULT_REGION;
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::error::{Error, REGION_HEADER, Result};
@@ -55,13 +55,17 @@ struct S3Bucket {
     parts: PartRequests,
 }
 
-pub(super) fn open(config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+pub(super) fn open(config: &SourceConfig, observer: Arc<RequestObserver>) -> Result<Source> {
     let endpoint = resolve(&config.endpoint, &config.bucket, config.addressing, config.region.as_deref())?;
     at(endpoint, config, observer)
 }
 
 /// Opens the bucket at a resolved endpoint.
-pub(crate) fn at(endpoint: Endpoint, config: &Config, observer: Arc<RequestObserver>) -> Result<Source> {
+pub(crate) fn at(
+    endpoint: Endpoint,
+    config: &SourceConfig,
+    observer: Arc<RequestObserver>,
+) -> Result<Source> {
     // Only a store with S3's kind of checksums must be asked to send them.
     let asks_for_checksum = AtomicBool::new(endpoint.provider.polynomial == Polynomial::Nvme);
     let session = config.session(endpoint, S3Signer { is_requester_pays: config.request_payer }, observer)?;

@@ -14,7 +14,7 @@ pub(super) use self::key::KEY_TEXT;
 use self::key::Key;
 use super::profile::Section;
 use super::stores::{GOOGLE, GOOGLE_ENDPOINT, Store};
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::source::{CredentialProvider, CredentialSource, Fetched};
 use crate::credentials::token_client::TokenClient;
 use crate::location::{Location, Parsed};
@@ -57,7 +57,7 @@ pub(super) fn locate(mut location: Location) -> Parsed {
 
 /// Sets the query parameters of the requests, and returns the key file to use, if any.
 pub(super) fn configure(
-    config: &mut Config,
+    config: &mut SourceConfig,
     settings: &Settings<'_>,
 ) -> Result<Option<CredentialSource>, SettingError> {
     let env = settings.env;

@@ -20,7 +20,7 @@ use super::endpoint::aws_host;
 use super::google::{self, ServiceAccount};
 use super::profile::{AwsProfile, Section};
 use super::stores::{GOOGLE_ENDPOINT, Store};
-use crate::config::Config;
+use crate::config::SourceConfig;
 use crate::credentials::instance_role::{AWS, InstanceRole};
 use crate::credentials::oidc::Oidc;
 use crate::credentials::source::CredentialSource;
@@ -54,7 +54,7 @@ pub(super) fn ignores(variable: &str, location: &Location, env: &dyn Variables) 
 }
 
 /// Fills in the endpoint, the region and the credentials of `config`.
-pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Result<(), SettingError> {
+pub(super) fn configure(config: &mut SourceConfig, settings: &mut Settings<'_>) -> Result<(), SettingError> {
     let env = settings.env;
 
     let mut profile = profile(settings, config.region.clone())?;
@@ -112,7 +112,7 @@ pub(super) fn configure(config: &mut Config, settings: &mut Settings<'_>) -> Res
 }
 
 /// Takes the region, the endpoint and the addressing style from the profile, unless another setting specifies them.
-fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables) {
+fn apply_profile(config: &mut SourceConfig, section: Section<'_>, env: &dyn Variables) {
     // Whether a switch is on. The environment variable takes precedence over the profile's setting.
     let is_on =
         |variable, key| env.get_bool(variable).or_else(|| parse_bool(&section.get(key)?)) == Some(true);
@@ -142,7 +142,7 @@ fn apply_profile(config: &mut Config, section: Section<'_>, env: &dyn Variables)
 /// `has_keys` means that the profile contains keys, or names a way to obtain them.
 fn credentials(
     settings: &Settings<'_>,
-    config: &Config,
+    config: &SourceConfig,
     mut profile: AwsProfile,
     has_keys: bool,
 ) -> Result<CredentialSource, SettingError> {
@@ -226,13 +226,13 @@ fn credentials(
 }
 
 /// This machine's service account, if the machine is in Google Cloud and the endpoint is Google's.
-fn google_machine_account(config: &Config, env: &dyn Variables) -> Option<CredentialSource> {
+fn google_machine_account(config: &SourceConfig, env: &dyn Variables) -> Option<CredentialSource> {
     let is_in_google_cloud = env.get("GCE_METADATA_HOST").is_some() || is_machine_vendor("Google");
     (is_in_google_cloud && config.endpoint == GOOGLE_ENDPOINT).then(|| service_account(env))
 }
 
 /// The container's role, or else the instance's role if the endpoint is at AWS.
-fn aws_machine_role(config: &Config, env: &dyn Variables) -> Option<CredentialSource> {
+fn aws_machine_role(config: &SourceConfig, env: &dyn Variables) -> Option<CredentialSource> {
     if let Some(role) = container_role(env) {
         return Some(role);
     }
