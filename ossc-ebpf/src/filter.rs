@@ -94,7 +94,7 @@ pub(crate) fn now_ns() -> u64 {
 
 /// Whether the process is in the target map.
 pub(crate) fn is_target(tgid: u32) -> bool {
-    TARGETS.get_ptr(tgid).is_some()
+    TARGETS.get_ptr(&tgid).is_some()
 }
 
 fn is_in_target_cgroup() -> bool {
@@ -114,5 +114,5 @@ fn is_in_target_cgroup() -> bool {
 /// Returns the file id of a `struct inode`, if the file is watched.
 pub(crate) fn watched(inode: Address) -> Option<u32> {
     // SAFETY: a torn read cannot happen on a u32, and no file is removed.
-    unsafe { WATCHED.get(identity(inode)?) }.copied()
+    unsafe { WATCHED.get(&identity(inode)?) }.copied()
 }

@@ -118,7 +118,7 @@ fn lock_release(ctx: FEntryContext) {
 fn forget_group(file: Address) {
     // The private data of a fanotify descriptor is its group. Groups of other programs are not in the map.
     let Some(address) = private_data_of_file(file) else { return };
-    let Some(group) = LOCK_GROUPS.get_ptr_mut(address) else { return };
+    let Some(group) = LOCK_GROUPS.get_ptr_mut(&address) else { return };
 
     set_slot(LOCK_REFUSES, refused_now() | REFUSE_ALL);
 
@@ -126,7 +126,7 @@ fn forget_group(file: Address) {
     // the same effect, but can fail.
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
     unsafe { (*group).token = 0 };
-    let _ = LOCK_GROUPS.remove(address);
+    let _ = LOCK_GROUPS.remove(&address);
 }
 
 /// `security_inode_free(struct inode *)`. A file that is unlinked or on tmpfs ceases to exist here, so its entry is

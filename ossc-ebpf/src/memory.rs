@@ -61,7 +61,7 @@ pub(crate) fn mmap_enter(ctx: TracePointContext) -> Option<()> {
             Call { inode: inode as u64, begin: record.offset, end: record.offset, began_ns: record.at_ns };
         stall::remember(thread, call);
     }
-    CALLS_IN_FLIGHT.insert(thread.id, record, 0).ok()
+    CALLS_IN_FLIGHT.insert(&thread.id, &record, 0).ok()
 }
 
 /// Handles the start of `mremap(old_address, old_length, new_length, ...)`.
@@ -81,7 +81,7 @@ pub(crate) fn mremap_enter(ctx: TracePointContext) -> Option<()> {
     record.offset = old_address;
     record.old_length = old_length;
     record.length = argument::<2>(&ctx);
-    CALLS_IN_FLIGHT.insert(thread.id, record, 0).ok()
+    CALLS_IN_FLIGHT.insert(&thread.id, &record, 0).ok()
 }
 
 /// Completes the record of mmap(2) or mremap(2) with the resulting address, and sends it.
@@ -89,8 +89,8 @@ pub(crate) fn mremap_enter(ctx: TracePointContext) -> Option<()> {
 pub(crate) fn mapping_exit(ctx: TracePointContext) -> Option<()> {
     let thread = Thread::current();
     // SAFETY: only the current thread writes this entry.
-    let mut record = *unsafe { CALLS_IN_FLIGHT.get(thread.id) }?;
-    CALLS_IN_FLIGHT.remove(thread.id).ok()?;
+    let mut record = *unsafe { CALLS_IN_FLIGHT.get(&thread.id) }?;
+    CALLS_IN_FLIGHT.remove(&thread.id).ok()?;
     if record.kind == KIND_MAP {
         stall::end_mmap(thread, record.file);
     }
@@ -144,7 +144,7 @@ pub(crate) fn page_fault(ctx: RawTracePointContext) {
 /// Extends the process's range in [`MAPPED`] to include a new mapping.
 fn widen(tgid: u32, address: u64, length: u64) {
     let end = address.saturating_add(length);
-    match MAPPED.get_ptr_mut(tgid) {
+    match MAPPED.get_ptr_mut(&tgid) {
         // SAFETY: the pointer refers to a map entry that consists of two plain integers. If two threads update it at
         // once, one update may be lost. At worst, the page faults of one mapping then go unreported.
         Some(span) => unsafe {
@@ -156,7 +156,7 @@ fn widen(tgid: u32, address: u64, length: u64) {
             }
         },
         // This is the process's first mapping. Ignore a failed insert: the process is then simply not traced.
-        None => drop(MAPPED.insert(tgid, Span { begin: address, end }, 0)),
+        None => drop(MAPPED.insert(&tgid, &Span { begin: address, end }, 0)),
     }
 }
 
@@ -177,7 +177,7 @@ fn unmap(address: u64, length: u64) {
 /// Reports that a child inherits its parent's mappings.
 pub(crate) fn copy(parent: u32, child: u32) {
     // SAFETY: if another thread widens the span meanwhile, the copy merely lacks that thread's new mapping.
-    let Some(span) = unsafe { MAPPED.get(parent) }.copied() else { return };
+    let Some(span) = unsafe { MAPPED.get(&parent) }.copied() else { return };
 
     let mut record = Thread::current().record(NO_FILE, KIND_FORK);
     // A fork record carries the parent's process id in its `offset` field.
@@ -185,14 +185,14 @@ pub(crate) fn copy(parent: u32, child: u32) {
     record.tgid = child;
     record.tid = child;
 
-    if MAPPED.insert(child, span, 0).is_ok() {
+    if MAPPED.insert(&child, &span, 0).is_ok() {
         send(&record);
     }
 }
 
 /// Reports that all mappings of the process are gone.
 pub(crate) fn end(tgid: u32) {
-    if MAPPED.remove(tgid).is_ok() {
+    if MAPPED.remove(&tgid).is_ok() {
         let mut record = Thread::current().record(NO_FILE, KIND_END);
         record.tgid = tgid;
         send(&record);
@@ -202,6 +202,6 @@ pub(crate) fn end(tgid: u32) {
 /// Whether the range may contain mappings of watched files.
 fn overlaps_watched(tgid: u32, address: u64, length: u64) -> bool {
     // SAFETY: the entry is only read. If another thread is widening it, we at worst miss that thread's new mapping.
-    let span = unsafe { MAPPED.get(tgid) };
+    let span = unsafe { MAPPED.get(&tgid) };
     span.is_some_and(|span| address < span.end && span.begin < address.saturating_add(length))
 }

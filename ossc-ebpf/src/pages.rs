@@ -83,7 +83,7 @@ pub(crate) fn direct(ctx: RawTracePointContext) -> Option<()> {
 ///
 /// In that case the call has reached the file, so this function also reports the end of the call's stall.
 fn is_reported(thread: Thread, inode: Address, begin: u64, end: u64) -> bool {
-    let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) else { return false };
+    let Some(last) = LAST_CALLS.get_ptr_mut(&thread.id) else { return false };
     // SAFETY: as in `stall::remember`.
     let last = unsafe { &mut *last };
     if !covers(last, inode, begin, end) {

@@ -207,7 +207,7 @@ fn watch(inode: Address) -> Option<u32> {
     let new_id = (key.number as u32 ^ key.device.rotate_left(7)) | FOUND;
     let file = watched(inode).unwrap_or(new_id);
 
-    WATCHED.insert(key, file, 0).ok()?;
+    WATCHED.insert(&key, &file, 0).ok()?;
     send(&Record { length: size, ..Thread::current().record(file, KIND_WEIGHTS) });
     Some(file)
 }

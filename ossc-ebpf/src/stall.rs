@@ -24,11 +24,11 @@ pub(crate) fn is_timed(inode: Address) -> bool {
 /// The call's first access to the page cache ends the stall. The stored call also shows that such accesses are part of
 /// a call that was already reported, so that they are not reported a second time.
 pub(crate) fn remember(thread: Thread, call: Call) {
-    match LAST_CALLS.get_ptr_mut(thread.id) {
+    match LAST_CALLS.get_ptr_mut(&thread.id) {
         // SAFETY: if the entry was reassigned to another thread meanwhile, that thread's read is reported twice.
         Some(last) => unsafe { *last = call },
         // If the insertion fails, the read is merely reported twice.
-        None => drop(LAST_CALLS.insert(thread.id, call, 0)),
+        None => drop(LAST_CALLS.insert(&thread.id, &call, 0)),
     }
 }
 
@@ -38,7 +38,7 @@ pub(crate) fn end_mmap(thread: Thread, file: u32) {
         return;
     }
 
-    if let Some(last) = LAST_CALLS.get_ptr_mut(thread.id) {
+    if let Some(last) = LAST_CALLS.get_ptr_mut(&thread.id) {
         // SAFETY: as in `remember`.
         let last = unsafe { &mut *last };
         // An mmap(2) is stored with an empty range. Any other entry is a read, for example a read that has failed.

@@ -166,7 +166,7 @@ pub(crate) fn socket_state(ctx: RawTracePointContext) -> Option<()> {
 /// A thread other than the main thread takes over the main thread's id in execve(2). Its old id is reported as ended.
 pub(crate) fn exec(old_tid: u32) -> Option<()> {
     let thread = Thread::current();
-    if old_tid != thread.tid() && THREADS.remove(old_tid).is_ok() {
+    if old_tid != thread.tid() && THREADS.remove(&old_tid).is_ok() {
         let mut record = thread.record(NO_FILE, KIND_STATE);
         record.tid = old_tid;
         record.address = STATE_ENDED.into();
@@ -200,13 +200,13 @@ pub(crate) fn current() -> Option<&'static mut Activity> {
 #[inline(always)]
 fn activity_of(tid: u32) -> Option<&'static mut Activity> {
     // SAFETY: the entry is written by its thread, or under the scheduler's lock while that thread does not run.
-    THREADS.get_ptr_mut(tid).map(|activity| unsafe { &mut *activity })
+    THREADS.get_ptr_mut(&tid).map(|activity| unsafe { &mut *activity })
 }
 
 #[inline(always)]
 fn add(tid: u32) -> Option<&'static mut Activity> {
     let activity = Activity { state: STATE_RUNNING, path: PATH_OTHER, ..Activity::default() };
-    THREADS.insert(tid, activity, 0).ok()?;
+    THREADS.insert(&tid, &activity, 0).ok()?;
     activity_of(tid)
 }
 
@@ -276,7 +276,7 @@ fn report(task: Address, activity: &mut Activity, state: u32) -> Option<()> {
 
     activity.state = state;
     if state == STATE_ENDED {
-        THREADS.remove(record.tid).ok();
+        THREADS.remove(&record.tid).ok();
     }
     send(&record);
     Some(())

@@ -38,7 +38,7 @@ pub(crate) fn process_fork(ctx: RawTracePointContext) -> Option<()> {
     }
     // The first 0 is the entry's unused value, and the second means no flags. If the map is full, the child is not
     // traced, and the loss is counted.
-    if TARGETS.insert(process, 0, 0).is_err() {
+    if TARGETS.insert(&process, &0, 0).is_err() {
         count_loss(LOST_CHILDREN);
     }
     Some(())
@@ -60,5 +60,5 @@ pub(crate) fn process_exit(ctx: RawTracePointContext) -> Option<()> {
 
     // Tell user space that the process's memory mappings are gone.
     memory::end(process);
-    TARGETS.remove(process).ok()
+    TARGETS.remove(&process).ok()
 }

@@ -110,9 +110,9 @@ const STORE_PACKAGES: [&str; 5] =
 const MINIO_PACKAGE: &str = "minio-server=2025.01.20.14.49.07";
 
 const AZURITE_DEPENDENCIES: [Dependency; 1] =
-    [needs("npm", "npm", "installs Azurite, and brings the Node.js that runs it")];
-/// Package of npm. Later versions need Node.js 22.
-const AZURITE: &str = "azurite@3.35.0";
+    [needs("npm", "npm", "installs Azurite, which runs on Node.js 26 (https://nodejs.org)")];
+/// Package of npm.
+const AZURITE: &str = "azurite@3.38.0";
 /// Azure's SDK, and what it needs besides the packages of the tests.
 const AZURE_WHEELS: [&str; 3] = ["azure-storage-blob==12.31.1", "azure-core==1.41.0", "isodate==0.7.2"];
 

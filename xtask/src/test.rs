@@ -60,7 +60,7 @@ pub(crate) fn test(args: &Args) -> Result<()> {
         cmd::require_root("test --all")?;
     }
     let is_named = !args.names.is_empty();
-    setup::ubuntu::check(!is_named && !args.quick)?;
+    setup::ubuntu::check()?;
     sudo::authorize(
         "for missing packages and for the tests, which mount file systems and load eBPF programs",
     )?;

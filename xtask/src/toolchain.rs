@@ -6,7 +6,7 @@ mod ebpf;
 #[path = "../../ossc-agent/crates/bpf/build/object.rs"]
 pub(crate) mod object;
 
-pub(crate) use ebpf::{Compiler, Toolchain};
+pub(crate) use ebpf::Toolchain;
 
 use std::path::PathBuf;
 

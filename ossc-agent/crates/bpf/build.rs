@@ -15,7 +15,7 @@ use std::process::ExitCode;
 #[expect(dead_code, reason = "`cargo xtask` writes the object file; here it is used")]
 mod object;
 #[path = "build/toolchain.rs"]
-#[expect(dead_code, reason = "only `cargo xtask` writes down versions")]
+#[expect(dead_code, reason = "only `cargo xtask` installs the linker")]
 mod toolchain;
 
 use toolchain::Toolchain;

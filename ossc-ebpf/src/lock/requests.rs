@@ -61,7 +61,7 @@ pub(super) fn is_request(request: u32) -> bool {
 #[inline(always)]
 pub(super) fn answer(request: u32, id: u64, file: Address, identity: &LockedFile) -> Option<i32> {
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
-    let lock = unsafe { &mut *LOCKS.get_ptr_mut(id)? };
+    let lock = unsafe { &mut *LOCKS.get_ptr_mut(&id)? };
     // The hook can answer only with an errno, so success has an errno of its own.
     Some(if execute(request, id, lock, file, identity).is_some() { LOCK_DONE } else { LOCK_FULL })
 }
@@ -124,13 +124,13 @@ fn execute(request: u32, id: u64, lock: &mut Lock, file: Address, identity: &Loc
 #[inline(always)]
 fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
     // SAFETY: a torn read cannot happen on a u64.
-    let known = unsafe { LOCK_GROUPS.get(address) }.copied().filter(|group| group.token != 0);
+    let known = unsafe { LOCK_GROUPS.get(&address) }.copied().filter(|group| group.token != 0);
     let Group { token, locks } = known.unwrap_or(Group { token: id, locks: 0 });
 
-    match LOCK_GROUPS.get_ptr_mut(address) {
+    match LOCK_GROUPS.get_ptr_mut(&address) {
         // SAFETY: the kernel keeps the memory of an entry while a program runs.
         Some(group) => unsafe { *group = Group { token, locks: locks + 1 } },
-        None => LOCK_GROUPS.insert(address, Group { token, locks: 1 }, 0).ok()?,
+        None => LOCK_GROUPS.insert(&address, &Group { token, locks: 1 }, 0).ok()?,
     }
 
     lock.group = address;
@@ -141,15 +141,15 @@ fn guard(id: u64, lock: &mut Lock, address: u64) -> Option<()> {
 /// Removes the lock. If it was the last lock of its fanotify group, the group is no longer tracked.
 #[inline(always)]
 fn disable(id: u64, lock: Lock) -> Option<()> {
-    LOCKS.remove(id).ok()?;
+    LOCKS.remove(&id).ok()?;
 
     // SAFETY: the kernel keeps the memory of an entry while a program runs.
-    let group = LOCK_GROUPS.get_ptr_mut(lock.group).map(|group| unsafe { &mut *group });
+    let group = LOCK_GROUPS.get_ptr_mut(&lock.group).map(|group| unsafe { &mut *group });
     // With another token, the entry belongs to a later group at the same address.
     if let Some(group) = group.filter(|group| group.token == lock.token) {
         group.locks = group.locks.saturating_sub(1);
         if group.locks == 0 {
-            let _ = LOCK_GROUPS.remove(lock.group);
+            let _ = LOCK_GROUPS.remove(&lock.group);
         }
     }
     Some(())

@@ -90,14 +90,14 @@ fn refusals_of(id: u64, mut refused: u64, event_bits: u64) -> u64 {
 #[inline(always)]
 pub(super) fn lock(id: u64) -> Option<Lock> {
     // SAFETY: a torn read cannot happen on a u64.
-    unsafe { LOCKS.get(id) }.copied()
+    unsafe { LOCKS.get(&id) }.copied()
 }
 
 /// Whether no fanotify group holds the readers of the lock's files.
 #[inline(always)]
 pub(super) fn is_abandoned(lock: &Lock) -> bool {
     // SAFETY: as above.
-    unsafe { LOCK_GROUPS.get(lock.group) }.is_none_or(|group| group.token != lock.token)
+    unsafe { LOCK_GROUPS.get(&lock.group) }.is_none_or(|group| group.token != lock.token)
 }
 
 /// Returns the claims on a file. They must be changed in place: if the entry were replaced, a concurrent reader
@@ -112,7 +112,7 @@ pub(super) fn claims(file: &LockedFile) -> Option<&'static mut Claims> {
 #[inline(always)]
 pub(super) fn insert_file(file: &LockedFile, claim: Claim) -> Option<()> {
     // The second claim is unused, which the lock id 0 expresses.
-    LOCKED_FILES.insert(file, [claim, Claim { lock: 0, when: 0 }], 0).ok()?;
+    LOCKED_FILES.insert(file, &[claim, Claim { lock: 0, when: 0 }], 0).ok()?;
     set_slot(LOCK_FILE_COUNT, slot(LOCK_FILE_COUNT) + 1);
     Some(())
 }
@@ -128,13 +128,13 @@ pub(super) fn remove_file(file: &LockedFile) {
 /// Exempts the current process from the lock `id`.
 #[inline(always)]
 pub(super) fn exempt(id: u64) -> Option<()> {
-    LOCK_EXEMPTS.insert([id, process()], process_start()?, 0).ok()
+    LOCK_EXEMPTS.insert(&[id, process()], &process_start()?, 0).ok()
 }
 
 #[inline(always)]
 fn is_exempt(id: u64) -> bool {
     // SAFETY: a torn read cannot happen on a u64.
-    let started = unsafe { LOCK_EXEMPTS.get([id, process()]) }.copied();
+    let started = unsafe { LOCK_EXEMPTS.get(&[id, process()]) }.copied();
     started.is_some() && started == process_start()
 }
 

@@ -114,15 +114,15 @@ fn list(workspace: &Path, path: &str, files: &mut Vec<String>) -> io::Result<()>
 
 /// Compiles the eBPF programs in `target_dir`, and returns the path of the new object file.
 pub(crate) fn compile(toolchain: &Toolchain, workspace: &Path, target_dir: &Path) -> Result<PathBuf, String> {
-    let (compiler, linker) = (toolchain.compiler.name, toolchain.linker.display());
     let mut command = toolchain.cargo("build");
     command.arg("--release").arg("--target-dir").arg(target_dir).current_dir(workspace);
-    let status = command.status().map_err(|error| format!("{compiler}: cannot run its cargo: {error}"))?;
+    let status = command.status().map_err(|error| format!("cannot run cargo for ossc-ebpf: {error}"))?;
     if status.success() {
         Ok(Toolchain::objects(target_dir).join("ossc-ebpf"))
     } else {
         Err(format!(
-            "ossc-ebpf does not compile with {compiler} and {linker}: {status}; its errors are above"
+            "ossc-ebpf does not compile with {}: {status}; its errors are above",
+            toolchain.version()
         ))
     }
 }

@@ -22,7 +22,7 @@ use tracing::level_filters::LevelFilter;
 use super::consumer::Logger;
 use super::{Error, ProbeConfig, ProbeSummary, Targets, inode};
 use ossc_sys::pages::page_size;
-use ossc_sys::{procfs, seccomp};
+use ossc_sys::procfs;
 
 /// The ELF object with the eBPF programs, which build.rs compiled from `ossc-ebpf`. Its bytes must be aligned, because
 /// the library aya reads the ELF structures in place.
@@ -160,15 +160,8 @@ fn load_object(settings: Settings) -> Result<Ebpf, EbpfError> {
     // The map of threads is used only for tracing a program's startup. Otherwise give it the smallest size.
     let max_threads = if settings.starts == 0 { 1 } else { THREADS_MAX };
 
-    // `EbpfLoader::new` normally parses the kernel's description of all its types (BTF), which takes 0.1 s and 20 MB.
-    // That work is not needed, because the module `btf` reads the offsets for the programs. So call `new` under a
-    // seccomp filter that forbids opening files: `new` then cannot open the kernel's BTF, and skips the parsing. aya
-    // 0.15 would make this trick unnecessary, but it needs Rust 1.98.
-    //
     // The last argument of `override_global` says whether the variable must exist in the object.
-    seccomp::without_files(EbpfLoader::new)
-        .unwrap_or_default()
-        .btf(None)
+    EbpfLoader::new()
         .map_max_entries("THREADS", max_threads)
         .override_global("SETTINGS", &*Box::leak(Box::new(settings)), true)
         .override_global(aya_log::LEVEL, level, false)

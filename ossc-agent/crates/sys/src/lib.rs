@@ -39,7 +39,6 @@ pub mod process;
 pub mod process_tree;
 pub mod processors;
 pub mod procfs;
-pub mod seccomp;
 pub mod selinux;
 pub mod sha256;
 pub mod signals;
