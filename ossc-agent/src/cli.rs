@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(passed.arguments, ["--pid", "7", "--", "order", "-x"]);
         // As an agent starts its keeper.
         let started = "keeper --model-dir /m --log-level debug --log-format json --log-path /var/log/ossc";
-        assert!(matches!(parse(started).unwrap().task, Some(CliCommand::Keeper(_))));
+        std::assert_matches!(parse(started).unwrap().task, Some(CliCommand::Keeper(_)));
         for wrong in
             ["order", "order forget", "--pid 7 order show", "show", "trace", "trace --path x --ready true"]
         {

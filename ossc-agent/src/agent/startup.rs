@@ -13,7 +13,6 @@
 //! the readers and the descriptors from the keeper. Such a start is a *takeover*.
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::fs;
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
@@ -170,7 +169,7 @@ async fn start(
 ) -> Result<(Load, Option<Vec<u8>>), Error> {
     let client = plan.client().clone();
     let excluded = plan.listing.excluded.clone();
-    // `Gated::Complete` is `Infallible`, so `Continue` is the only variant that can occur.
+    // `Gated::Complete` is `!`, so `Continue` is the only variant that can occur.
     let start =
         async { ossc_load::start(plan, gated, monitor).await.map(|ControlFlow::Continue(load)| load) };
     let mut load_and_order = Box::pin(async {
@@ -216,9 +215,9 @@ struct Gated<'a> {
 
 impl Readers for Gated<'_> {
     /// An agent always starts a load, because it also serves a complete model.
-    type Complete = Infallible;
+    type Complete = !;
 
-    async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<Infallible, StartOptions>, LoadError> {
+    async fn prepare(&self, plan: &mut Plan<'_>) -> Result<ControlFlow<!, StartOptions>, LoadError> {
         // Earlier loads have moved complete files into the hub's cache. Include those files in this load again.
         plan.prepare_destination(|condition| {
             matches!(condition, Condition::Complete { .. } | Condition::Unsynced)

@@ -4,7 +4,6 @@
 //! Prometheus would find its target down. So this phase of the loader takes over the download's ports. It also runs
 //! after a start without a download.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::loader::needs::{Claim, Need};
@@ -59,7 +58,7 @@ pub(super) fn run(config: &Config, lifeline: &Lifeline, claim: &mut Claim) {
 }
 
 /// Waits until the model is complete, and then serves it.
-async fn serve(config: &Config, claim: &mut Claim) -> Result<Infallible, Error> {
+async fn serve(config: &Config, claim: &mut Claim) -> Result<!, Error> {
     let mut seed = Seed::new(config).await?;
     let mut model = loop {
         match seed.open() {

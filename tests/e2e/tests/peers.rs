@@ -206,7 +206,7 @@ fn compare(cluster: &Cluster, agents: &[Agent]) -> anyhow::Result<()> {
         received += from_peers;
         served += to_peers;
         let text = status_client::run_subcommand(&cluster.model_dir(node), &["status"])?;
-        let text = String::from_utf8_lossy(&text.stdout).into_owned();
+        let text = String::from_utf8_lossy_owned(text.stdout);
         ensure!(text.contains("2 peers, 0 in quarantine"), "{text}");
     }
     let (sent, size) = (cluster.origin().bytes_sent(), cluster.origin().size());

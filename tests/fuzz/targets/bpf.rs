@@ -22,7 +22,8 @@ fn access(bytes: &[u8]) {
     assert!(!taken || bytes.len() == LENGTH, "another length was taken for an entry");
     let mut resolver = AddressResolver::new(PAGE);
     resolver.resolve_by_address(FileId(0));
-    for entry in [bytes].into_iter().chain(bytes.chunks_exact(LENGTH)) {
+    let (entries, _) = bytes.as_chunks::<LENGTH>();
+    for entry in [bytes].into_iter().chain(entries.iter().map(|entry| entry.as_slice())) {
         decode::handle_entry(entry, &mut resolver, &mut |seen| {
             if let ProbeEvent::Access(access) = seen {
                 assert!(access.range.start() <= access.range.end());

@@ -193,7 +193,7 @@ fn reply_head(bytes: &[u8]) {
     let Ok(Some((head, length))) = parsed else { return };
     assert!(length <= bytes.len());
     // A head arrives in pieces: it must be complete at the same byte each time, and not before.
-    assert!(matches!(response::parse(&bytes[..length]), Ok(Some((_, same))) if same == length));
+    std::assert_matches!(response::parse(&bytes[..length]), Ok(Some((_, same))) if same == length);
     assert!(!matches!(response::parse(&bytes[..length - 1]), Ok(Some(_))), "complete before its end");
     let object = Object {
         key: "k".to_owned(),
@@ -207,7 +207,7 @@ fn reply_head(bytes: &[u8]) {
     };
     let range = ByteRange::new(10, 30);
     if head.check_range("oss://b/k", &object, range, None).is_ok() {
-        assert!(matches!(head.status, 200 | 206));
+        std::assert_matches!(head.status, 200 | 206);
         // Without a length, the range gives it.
         assert!(
             head.content_length

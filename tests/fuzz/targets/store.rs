@@ -107,8 +107,7 @@ fn object_names(bytes: &[u8]) {
 
 /// The directories above a relative path, nearest last.
 fn above(path: &Path) -> impl Iterator<Item = &Path> {
-    let mut above: Vec<&Path> =
-        path.ancestors().skip(1).filter(|path| !path.as_os_str().is_empty()).collect();
+    let mut above: Vec<&Path> = path.ancestors().skip(1).filter(|path| !path.is_empty()).collect();
     above.reverse();
     above.into_iter()
 }

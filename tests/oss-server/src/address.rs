@@ -30,7 +30,7 @@ pub(crate) fn resolve(request: &Request, config: &Config) -> Result<Address, Oss
     }
     let host = request.host();
     let path = request.path.strip_prefix(&config.base_path).ok_or_else(|| OssError::of("NoSuchBucket"))?;
-    let path = path.strip_prefix('/').unwrap_or(path);
+    let path = path.trim_prefix('/');
     let path = path
         .strip_prefix(&format!("{AZURE_ACCOUNT}/"))
         .filter(|_| *dialect == Dialect::Azure)

@@ -37,12 +37,11 @@ pub fn fill(seed: u64, offset: u64, buffer: &mut [u8]) {
         first.copy_from_slice(&word(state)[skip..skip + head]);
         state = state.wrapping_add(GOLDEN);
     }
-    let mut words = rest.chunks_exact_mut(8);
-    for chunk in words.by_ref() {
-        chunk.copy_from_slice(&word(state));
+    let (words, tail) = rest.as_chunks_mut();
+    for chunk in words {
+        *chunk = word(state);
         state = state.wrapping_add(GOLDEN);
     }
-    let tail = words.into_remainder();
     let len = tail.len();
     tail.copy_from_slice(&word(state)[..len]);
 }
@@ -62,11 +61,10 @@ pub fn check(seed: u64, offset: u64, bytes: &[u8]) -> Option<u64> {
         state = state.wrapping_add(GOLDEN);
         at += to_u64(head);
     }
-    let words = rest.chunks_exact(8);
-    let tail = words.remainder();
+    let (words, tail) = rest.as_chunks();
     for chunk in words {
         let expected = word(state);
-        if chunk != expected {
+        if *chunk != expected {
             return first_difference(chunk, &expected).map(|bad| at + bad);
         }
         state = state.wrapping_add(GOLDEN);

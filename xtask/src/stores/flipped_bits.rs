@@ -115,7 +115,7 @@ fn relay(mut client: &TcpStream, port: u16, flipped: &AtomicU8, flips_next: &Ato
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = server.read(&mut buffer) {
         // A mark that two reads divide has one such piece in either.
-        for piece in buffer[..count].chunks_exact_mut(MARK_BYTES / 8) {
+        for piece in buffer[..count].as_chunks_mut::<{ MARK_BYTES / 8 }>().0 {
             let file = piece[0].wrapping_sub(MARK);
             let is_mark = usize::from(file) < FILES.len() && piece.iter().all(|byte| *byte == piece[0]);
             if is_mark && flipped.fetch_or(1 << file, Ordering::Relaxed) & 1 << file == 0 {

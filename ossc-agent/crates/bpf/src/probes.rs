@@ -130,7 +130,7 @@ impl Probes {
         drop(attached);
 
         // The flags 0 (`BPF_ANY`) create the entry or replace it.
-        lock(&self.watched).insert(inode, id.0, 0).map_err(|source| Error::Watch { file: id, source })
+        lock(&self.watched).insert(&inode, &id.0, 0).map_err(|source| Error::Watch { file: id, source })
     }
 
     /// Whether the file behind this descriptor is watched.

@@ -42,7 +42,7 @@ impl TargetMap {
         while !found.is_empty() {
             for &pid in &found {
                 // Only the key matters. The zeros are a dummy value and the flags.
-                self.0.insert(pid, 0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
+                self.0.insert(&pid, &0, 0).map_err(|source| Error::TargetsFull { pid, source })?;
             }
             added.append(&mut found);
             let all_processes = parents().map_err(failed)?;
@@ -81,7 +81,7 @@ impl MappedRangeMap {
             end = end.max(span.end);
         }
 
-        if let Err(error) = self.0.insert(process, Span { begin, end }, 0) {
+        if let Err(error) = self.0.insert(&process, &Span { begin, end }, 0) {
             tracing::warn!(
                 event = "mapped_range_add_failed",
                 process,

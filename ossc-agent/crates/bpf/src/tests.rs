@@ -246,7 +246,7 @@ fn existing_descendants_become_targets_until_they_exit() {
     assert!(parent.wait().unwrap().success());
     assert_eq!(receive_until(&seen, |access| access.kind == AccessKind::Open).len(), 1);
     assert_eq!(target_count(), 0, "processes that exited are removed");
-    assert!(matches!(probes.add_pid(child), Err(Error::Process { pid, .. }) if pid == child));
+    std::assert_matches!(probes.add_pid(child), Err(Error::Process { pid, .. }) if pid == child);
 }
 
 #[test]

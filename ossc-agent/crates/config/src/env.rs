@@ -127,7 +127,7 @@ impl Variables for Environment {
         };
 
         let text = unquote(text);
-        let text = text.strip_prefix("file://").unwrap_or(text);
+        let text = text.trim_prefix("file://");
         if is_content {
             refuse("it looks like the content of a file")
         } else if text.contains(char::REPLACEMENT_CHARACTER) {

@@ -160,9 +160,7 @@ mod tests {
             (config.sources[0].revision.as_deref(), &config.sources[0].include[..]),
             (Some("v1"), &["x".to_owned()][..])
         );
-        assert!(
-            matches!(&config.sources[0].credentials, CredentialSource::Token(token, _) if *token == Secret::new("t"))
-        );
+        std::assert_matches!(&config.sources[0].credentials, CredentialSource::Token(token, _) if *token == Secret::new("t"));
         let folder = Path::new("/home/u/.cache/huggingface/hub/models--a--b");
         assert_eq!(config.load.hub_cache.unwrap().folder, folder);
         assert_eq!(config.load.files.model_dir, folder.join("ossc"));
@@ -233,10 +231,13 @@ mod tests {
         for (pairs, path) in
             [(&all[2..], "/t"), (&[("HF_HOME", "/h")], "/h/token"), (&[], "/home/u/.cache/huggingface/token")]
         {
-            assert!(matches!(found(hf, pairs), CredentialSource::TokenFile(file) if file == Path::new(path)));
+            std::assert_matches!(found(hf, pairs), CredentialSource::TokenFile(file) if file == Path::new(path));
         }
-        assert!(matches!(found(hf, &[("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")]), CredentialSource::Anonymous));
-        assert!(matches!(found(ms, &all), CredentialSource::Anonymous));
+        std::assert_matches!(
+            found(hf, &[("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")]),
+            CredentialSource::Anonymous
+        );
+        std::assert_matches!(found(ms, &all), CredentialSource::Anonymous);
     }
 
     #[test]

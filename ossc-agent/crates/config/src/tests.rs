@@ -177,10 +177,10 @@ fn values_are_normalized_alike_in_file_and_environment() {
 fn region_without_endpoint_is_an_error() {
     let env =
         Environment::from([("OSS_PATH", "oss://models/"), ("MODEL_DIR", "/m"), ("OSS_REGION", "cn-beijing")]);
-    assert!(matches!(
+    std::assert_matches!(
         resolve(&Flags::default(), &env),
         Err(Error::Setting(SettingError::Missing { env: "OSS_ENDPOINT", .. }))
-    ));
+    );
 }
 
 #[test]
@@ -364,28 +364,31 @@ fn auto_credentials_follow_the_environment() {
         let env = all.into_iter().fold(Environment::default(), |env, (k, v)| env.with(k, v));
         resolve(&Flags::default(), &env).map(|config| config.sources[0].credentials.clone())
     };
-    assert!(matches!(with(&[]), Ok(CredentialSource::Anonymous)));
-    assert!(matches!(
+    std::assert_matches!(with(&[]), Ok(CredentialSource::Anonymous));
+    std::assert_matches!(
         with(&[("OSS_ACCESS_KEY_ID", ""), ("OSS_ACCESS_KEY_SECRET", "")]),
         Ok(CredentialSource::Anonymous)
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         with(&[("OSS_ACCESS_KEY_ID", "id"), ("OSS_ACCESS_KEY_SECRET", "secret")]),
         Ok(CredentialSource::Static(..))
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         with(&[("OSS_ACCESS_KEY_ID", "id")]),
         Err(Error::Setting(SettingError::IncompleteKeyPair { .. }))
-    ));
-    assert!(matches!(with(&[("ALIBABA_CLOUD_ECS_METADATA", "role")]), Ok(CredentialSource::InstanceRole(_))));
-    assert!(matches!(
+    );
+    std::assert_matches!(
+        with(&[("ALIBABA_CLOUD_ECS_METADATA", "role")]),
+        Ok(CredentialSource::InstanceRole(_))
+    );
+    std::assert_matches!(
         with(&[
             ("ALIBABA_CLOUD_ROLE_ARN", "a"),
             ("ALIBABA_CLOUD_OIDC_PROVIDER_ARN", "b"),
             ("ALIBABA_CLOUD_OIDC_TOKEN_FILE", "/c")
         ]),
         Ok(CredentialSource::Oidc(_))
-    ));
+    );
 }
 
 #[test]
@@ -413,14 +416,10 @@ fn credentials_file_precedence() {
     let empty = tempfile::tempdir().unwrap();
     let env = Environment::from(base_env()).with("CREDENTIALS_DIRECTORY", empty.path().to_str().unwrap());
     let config = with_file(r#"{"ecsRole": "json"}"#, Flags::default(), &env).unwrap();
-    assert!(
-        matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("json"))
-    );
+    std::assert_matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("json"));
     let env = env.with("ALIBABA_CLOUD_ECS_METADATA", "env");
     let config = with_file(r#"{"ecsRole": "json"}"#, Flags::default(), &env).unwrap();
-    assert!(
-        matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("env"))
-    );
+    std::assert_matches!(config.sources[0].clone().credentials, CredentialSource::InstanceRole(role) if role.role.as_deref() == Some("env"));
 }
 
 #[test]
@@ -485,10 +484,10 @@ fn config_file_writable_by_others_is_rejected() {
     let outcome = || resolve(&flags, &Environment::from(base_env()));
     outcome().unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666)).unwrap();
-    assert!(matches!(outcome(), Err(Error::Untrusted { .. })), "writable by everybody");
+    std::assert_matches!(outcome(), Err(Error::Untrusted { .. }), "writable by everybody");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
     std::os::unix::fs::chown(&path, Some(65534), None).unwrap();
-    assert!(matches!(outcome(), Err(Error::Untrusted { .. })), "of another user");
+    std::assert_matches!(outcome(), Err(Error::Untrusted { .. }), "of another user");
 }
 
 #[test]
@@ -498,11 +497,11 @@ fn peers_need_a_listen_address_and_security() {
     assert!(of("{}").unwrap().peers.is_none());
     let listen = r#""listen": "10.0.0.1:7600""#;
     let error = of(&format!(r#"{{"peers": {{{listen}}}}}"#)).unwrap_err();
-    assert!(matches!(error, Error::InsecurePeers { .. }), "{error}");
+    std::assert_matches!(error, Error::InsecurePeers { .. }, "{error}");
     let psk =
         of(&format!(r#"{{"peers": {{{listen}, "pskFile": "/k", "seeds": ["n:1"], "odd": 1}}}}"#)).unwrap();
     let peers = psk.load.peers.unwrap();
-    assert!(matches!(peers.security, ossc_peer::Security::Psk(file) if file == Path::new("/k")));
+    std::assert_matches!(peers.security, ossc_peer::Security::Psk(file) if file == Path::new("/k"));
     assert_eq!((peers.seeds, peers.cluster.as_str()), (vec!["n:1".to_owned()], "ossc"));
     assert!(psk.warnings.iter().any(|remark| remark.contains("'peers.odd'")), "{:?}", psk.warnings);
     for wrong in [

@@ -4,7 +4,6 @@
 //! to scrape only one address on each node.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn serve(
     listener: TcpListener,
     collect: impl AsyncFn() -> Vec<(String, String)> + Clone + 'static,
-) -> Infallible {
+) -> ! {
     let mut connections = JoinSet::new();
     loop {
         // At the limit, wait for a connection to end before accepting another.

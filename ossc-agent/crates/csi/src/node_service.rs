@@ -11,7 +11,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -132,7 +131,7 @@ struct RegistrationStatus {
 }
 
 /// Answers the kubelet at the plugin's socket. Returns only if the socket cannot be created.
-pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<Infallible> {
+pub async fn serve(plugin: Plugin, service: Rc<impl NodeService>) -> io::Result<!> {
     let is_accepted = Rc::new(Cell::new(false));
     loop {
         // The kubelet starts a registration only when it sees a new socket, or when the kubelet itself starts. So

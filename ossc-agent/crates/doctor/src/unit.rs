@@ -53,7 +53,7 @@ pub fn run_as(unit: &str, arguments: &str) -> io::Result<(String, bool)> {
 /// Returns a name for the copy. If the unit's name has the form `NAME@INSTANCE`, the copy's name has the same
 /// instance, because the unit's settings may refer to it as `%i`.
 fn copy_name(unit: &str) -> String {
-    let unit = unit.strip_suffix(".service").unwrap_or(unit);
+    let unit = unit.trim_suffix(".service");
     let instance = unit.split_once('@').map(|(_, instance)| format!("@{instance}")).unwrap_or_default();
     format!("ossc-doctor-{}{instance}.service", process::id())
 }

@@ -324,7 +324,7 @@ impl Inline {
 fn is_public(server: &str) -> bool {
     let host = server.split_once("://").map_or(server, |(_, host)| host);
     let is_in_china = host.ends_with(".cn");
-    let labels: Vec<&str> = host.strip_suffix(".cn").unwrap_or(host).split('.').collect();
+    let labels: Vec<&str> = host.trim_suffix(".cn").split('.').collect();
 
     // The arms match Alibaba Cloud OSS, Amazon S3, Azure, and Azure in China. `_` stands for a region, an account or
     // a DNS zone.
@@ -461,7 +461,7 @@ mod tests {
             assert!(error.contains(cause) && !error.contains("HUSH"), "{error}");
         }
         let (_, of_other) = open("other", &[("from", azure)], &[]).unwrap();
-        assert!(matches!(of_other.config.sources[0].credentials, CredentialSource::Anonymous));
+        std::assert_matches!(of_other.config.sources[0].credentials, CredentialSource::Anonymous);
     }
 
     #[test]

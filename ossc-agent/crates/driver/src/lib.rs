@@ -41,7 +41,6 @@ pub use self::error::Error;
 pub use self::model_copy::subfolder_of;
 pub use self::settings::Settings;
 
-use std::convert::Infallible;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -219,7 +218,7 @@ async fn maintain(
     preloader: &'static Preloader,
     failover: &'static Failover,
     node: &NodeStatus,
-) -> Infallible {
+) -> ! {
     loop {
         // Maintain the cache before any request to the API server. After a restart of the driver, this step starts the
         // agents, for which blocked readers are waiting.

@@ -322,7 +322,7 @@ pub(super) fn is_pod_on_node(target: &Path) -> bool {
 
 /// Returns `path` with /run/ossc in front of it. The link to a model directory is created at that path.
 pub(super) fn in_run_dir(path: &Path) -> PathBuf {
-    Path::new(RUN_DIR).join(path.strip_prefix("/").unwrap_or(path))
+    Path::new(RUN_DIR).join(path.trim_prefix("/"))
 }
 
 /// Replaces a file atomically with the JSON of `value`.

@@ -100,8 +100,7 @@ impl Usage {
         // also appears in other mount namespaces, where a symbolic link may give it another path. So compare only the
         // last component of the mount point.
         let is_itself = |mount: &Mount<'_>| {
-            path_in_mount.as_os_str().is_empty()
-                && Path::new(mount.mount_point).ends_with(last_component(directory))
+            path_in_mount.is_empty() && Path::new(mount.mount_point).ends_with(last_component(directory))
         };
         // A mount uses the copy if it is a bind mount of the directory or of a path below it, or if it is an overlay
         // whose source is in the directory.

@@ -242,7 +242,7 @@ fn broken_body_resumes_at_the_next_missing_byte_on_a_new_connection() {
     });
     let mut load = Load::start(1, 1, &[5 * BLOCK], origin);
     load.fetcher.start_background();
-    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
     load.check_bytes(0, ByteRange::new(0, 5 * BLOCK));
     let requests = load.origin.requests();
     let broken = &requests[1];
@@ -290,7 +290,7 @@ fn a_refused_block_does_not_fail_the_earlier_blocks_of_its_request() {
     // A measured speed lets requests grow.
     assert_eq!(load.demand(0, 0, 17 * BLOCK).recv().unwrap(), Ok(()));
     load.fetcher.start_background();
-    assert!(matches!(load.event(), Event::Refused(..)));
+    std::assert_matches!(load.event(), Event::Refused(..));
     let requests = blocks(&load.origin.requests());
     assert!(requests.iter().any(|(start, end)| *start < 19 && *end == 20), "no long request: {requests:?}");
     assert_eq!(load.fetcher.progress().bytes_ready, 19 * BLOCK, "{requests:?}");
@@ -324,11 +324,11 @@ fn replaced_object_fails_its_file_and_no_other() {
     let read = load.demand(0, 39 * BLOCK, 40 * BLOCK);
     assert_eq!(map.recv().unwrap(), Err(Failure::Changed));
     assert_eq!(read.recv().unwrap(), Err(Failure::Changed));
-    assert!(matches!(load.event(), Event::Failed(FileId(0), failure) if failure.is_changed()));
+    std::assert_matches!(load.event(), Event::Failed(FileId(0), failure) if failure.is_changed());
     let before = load.origin.requests().len();
     assert_eq!(load.demand(0, 5, 6).recv().unwrap(), Err(Failure::Changed));
     load.fetcher.start_background();
-    assert!(matches!(load.event(), Event::Complete(FileId(1))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(1)));
     assert_eq!(load.origin.requests().len(), before + 1);
 }
 
@@ -348,7 +348,7 @@ fn checksum_mismatch_refetches_once_and_then_fails_the_file() {
         let event = load.event();
         let result = load.demand(0, 0, 3 * BLOCK).recv().unwrap();
         if wrong_loads == 1 {
-            assert!(matches!(event, Event::Complete(FileId(0))), "{event:?}");
+            std::assert_matches!(event, Event::Complete(FileId(0)), "{event:?}");
             assert_eq!(result, Ok(()));
             load.check_bytes(0, ByteRange::new(0, 3 * BLOCK));
         } else {
@@ -438,7 +438,7 @@ fn full_file_is_finalized_at_start() {
     file.write_at(0, &bytes).unwrap();
     file.commit(ossc_base::BlockIndex(0), crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Xz, &bytes));
     let mut load = Load::start_on(Arc::clone(&model), 1, 1, Origin::new(1, plain), FAST_RETRY);
-    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
     assert!(load.origin.requests().is_empty());
 }
 

@@ -90,7 +90,7 @@ impl WriteSlots {
             (has_free_slot || !may_wait).then_some(taken + 1)
         };
         // `Err(None)` tells `wait_until` to sleep until the next signal.
-        let take = || slots.taken.fetch_update(Ordering::Acquire, Ordering::Relaxed, take_one).or(Err(None));
+        let take = || slots.taken.try_update(Ordering::Acquire, Ordering::Relaxed, take_one).or(Err(None));
         if take().is_err() {
             slots.released.wait_until(take).await;
         }

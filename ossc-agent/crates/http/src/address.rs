@@ -28,14 +28,14 @@ pub fn parse(text: &str) -> Result<(bool, String, u16), &'static str> {
         Some(_) => return Err("the scheme must be http or https"),
     };
 
-    let rest = rest.strip_suffix('/').unwrap_or(rest);
+    let rest = rest.trim_suffix('/');
     if rest.contains('/') {
         return Err(NO_ADDRESS);
     }
 
     let (host, port) = split_port(rest)?;
     // A fully qualified name may end with a dot.
-    let host = host.strip_suffix('.').unwrap_or(host);
+    let host = host.trim_suffix('.');
     let valid = host.parse::<IpAddr>().is_ok() || is_host_name(host);
     if !valid {
         return Err(NO_ADDRESS);

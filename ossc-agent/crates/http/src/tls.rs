@@ -230,7 +230,12 @@ mod tests {
         let empty = folder.path().join("empty.pem");
         std::fs::write(&empty, "no certificate").unwrap();
         for path in [empty, folder.path().join("absent.pem")] {
-            assert!(matches!(client_config(Some(&path)), Err(TlsError::CaFile { .. })), "{}", path.display());
+            std::assert_matches!(
+                client_config(Some(&path)),
+                Err(TlsError::CaFile { .. }),
+                "{}",
+                path.display()
+            );
         }
     }
 }

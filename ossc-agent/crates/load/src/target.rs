@@ -45,7 +45,7 @@ pub(super) fn resolve_existing(spec: &LoadSpec, kind: Target) -> Destination {
 
 fn directory_of(file: &Path) -> Destination {
     // The parent of a bare file name is an empty path, which stands for the current directory.
-    let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let parent = file.parent().filter(|parent| !parent.is_empty());
     Destination::Directory(parent.unwrap_or(Path::new(".")).to_owned())
 }
 

@@ -1,7 +1,6 @@
 //! Tests of downloads, updates and rollbacks from a directory, which need no privileges.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -110,9 +109,9 @@ impl Site {
 struct NoReaders;
 
 impl Readers for NoReaders {
-    type Complete = Infallible;
+    type Complete = !;
 
-    async fn prepare(&self, _: &mut Plan<'_>) -> Result<ControlFlow<Infallible, StartOptions>, Error> {
+    async fn prepare(&self, _: &mut Plan<'_>) -> Result<ControlFlow<!, StartOptions>, Error> {
         Ok(ControlFlow::Continue(StartOptions::default()))
     }
 }
@@ -208,7 +207,7 @@ async fn a_source_without_weights_replaces_a_model_only_by_force() {
     let half_uploaded = &NEW[..1];
     let mut site = Site::before_update(half_uploaded).await;
     let refused = site.download(&mut Recorder::default()).await;
-    assert!(matches!(refused, Err(Error::IncompleteUpdate { .. })), "{refused:?}");
+    std::assert_matches!(refused, Err(Error::IncompleteUpdate { .. }), "{refused:?}");
     site.assert_shows(OLD);
     site.spec.force_update = true;
     site.download(&mut Recorder::default()).await.unwrap();

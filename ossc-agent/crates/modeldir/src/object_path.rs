@@ -235,13 +235,13 @@ mod tests {
             &["a/b/", "a"],
         ] {
             let objects = names.iter().map(|name| object(name, 0)).collect();
-            assert!(matches!(check(objects, 1), Err(Error::Conflict { .. })), "{names:?}");
+            std::assert_matches!(check(objects, 1), Err(Error::Conflict { .. }), "{names:?}");
         }
         assert!(check(vec![object("a/", 0), object("a/", 0), object("a/b", 1)], 1).is_ok());
-        assert!(matches!(
+        std::assert_matches!(
             check(vec![object("a/", 1)], 1),
             Err(Error::InvalidName { problem: InvalidObjectName::DirectoryWithContents, .. })
-        ));
+        );
     }
 
     #[test]

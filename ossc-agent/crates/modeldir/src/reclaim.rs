@@ -461,13 +461,14 @@ mod space_tests {
         assert!(
             needed.check(FreeSpace { bytes: None, total: 0, inodes: None, is_memory: false }, path).is_ok()
         );
-        assert!(matches!(
-            needed.check(space(need - 1, 4), path),
-            Err(Error::NoSpace { need: n, have, .. }) if n == need && have == need - 1
-        ));
+        std::assert_matches!(needed.check(space(need - 1, 4), path),
+            Err(Error::NoSpace { need: n, have, .. }) if n == need && have == need - 1);
         let memory = FreeSpace { is_memory: true, ..space(1, 4) };
-        assert!(matches!(needed.check(memory, path), Err(Error::NoMemory { have: 1, .. })));
-        assert!(matches!(needed.check(space(need, 3), path), Err(Error::NoInodes { need: 4, have: 3, .. })));
+        std::assert_matches!(needed.check(memory, path), Err(Error::NoMemory { have: 1, .. }));
+        std::assert_matches!(
+            needed.check(space(need, 3), path),
+            Err(Error::NoInodes { need: 4, have: 3, .. })
+        );
         needed.add_reclaimed(MIB);
         assert!(needed.check(space(2 * MIB + 2048, 4), path).is_ok());
     }

@@ -324,7 +324,7 @@ fn is_own_host(headers: &HeaderMap, own_names: &[String]) -> bool {
         None => host.rsplit_once(':').map_or(host, |(name, _)| name),
     };
     // A fully qualified name may end with a dot.
-    let name = name.strip_suffix('.').unwrap_or(name);
+    let name = name.trim_suffix('.');
 
     name.parse::<IpAddr>().is_ok()
         || name.eq_ignore_ascii_case("localhost")

@@ -17,7 +17,6 @@
 //! model. That thread has no privileges. The server limits the number of concurrent connections, and serves one request
 //! per connection within a timeout. It accepts headers and bodies of only a few KiB.
 
-use std::convert::Infallible;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::net::TcpListener;
@@ -314,7 +313,7 @@ fn serve_connection(
     let subject = Arc::clone(subject);
     let answer = service_fn(move |request| {
         let subject = Arc::clone(&subject);
-        async move { Ok::<_, Infallible>(answer::handle(&subject, listener, request).await) }
+        async move { Ok::<_, !>(answer::handle(&subject, listener, request).await) }
     });
 
     let mut http = http1::Builder::new();

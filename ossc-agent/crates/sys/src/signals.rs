@@ -172,7 +172,7 @@ impl OtherSignals {
 
                 // Take one pending delivery. The update fails if the count is 0.
                 let taken =
-                    pending.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
+                    pending.try_update(Ordering::SeqCst, Ordering::SeqCst, |count| count.checked_sub(1));
                 if taken.is_ok() {
                     return Poll::Ready(*number);
                 }

@@ -126,9 +126,9 @@ mod tests {
         fs::write(root.join("z.gguf"), "12345").unwrap();
         let file = TracedFile { path: root.join("z.gguf"), size: 5, through_process: None };
         assert_eq!(collect_files(&[root.to_owned()], false).unwrap(), std::slice::from_ref(&file));
-        assert!(matches!(collect_files(&[root.join("empty")], false), Err(Error::NoFiles)));
+        std::assert_matches!(collect_files(&[root.join("empty")], false), Err(Error::NoFiles));
         assert_eq!(collect_files(&[root.join("empty"), root.join("none")], true).unwrap(), []);
-        assert!(matches!(collect_files(&["/dev/null".into()], true), Err(Error::Path { .. })));
+        std::assert_matches!(collect_files(&["/dev/null".into()], true), Err(Error::Path { .. }));
         assert!(io::read_to_string(file.open_path().unwrap()).is_err(), "the descriptor cannot read");
     }
 }

@@ -163,7 +163,7 @@ async fn poll_in_background(
     probes: &Probes,
     start_ns: u64,
     arrivals: &mut Arrivals,
-) -> std::convert::Infallible {
+) -> ! {
     let follow_load = async {
         // Only these formats show when the model's bytes arrived.
         if matches!(config.format, Format::Html | Format::Json) {

@@ -34,7 +34,7 @@ fn expect(site: &TestNode, status: i32, deep_status: i32) -> anyhow::Result<Stri
     let mut text = String::new();
     for (arguments, status) in [(&["--json"] as &[_], status), (&[], status), (&["--deep"], deep_status)] {
         let output = verify(site, arguments)?;
-        text = String::from_utf8_lossy(&output.stdout).into_owned();
+        text = String::from_utf8_lossy_owned(output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() == Some(status), "{arguments:?}: {}\n{text}{errors}", output.status);
     }

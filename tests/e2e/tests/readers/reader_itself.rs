@@ -54,9 +54,9 @@ fn check_all_kinds(file_system: FileSystem) -> anyhow::Result<()> {
             std::fs::read(holed.path())?;
         }
         let outcome = reading.clone().ops(1).range(hole as u64 - 10, 4096).run([&holed], LIMIT)?;
-        assert!(matches!(outcome, Outcome::WrongByte(_)), "{kind}: {outcome:?}");
+        std::assert_matches!(outcome, Outcome::WrongByte(_), "{kind}: {outcome:?}");
         let outcome = reading.ops(1).run([&missing], LIMIT)?;
-        assert!(matches!(outcome, Outcome::Errno(_)), "{kind}: {outcome:?}");
+        std::assert_matches!(outcome, Outcome::Errno(_), "{kind}: {outcome:?}");
     }
     Ok(())
 }
@@ -86,7 +86,7 @@ fn test_reader_ignores_errnos_only_on_request() -> anyhow::Result<()> {
     let scratch = Scratch::directory()?;
     let missing = Target::new(scratch.path().join("missing"), Content::Synthetic(SEED));
     let reading = reader_command("pread", scratch.path());
-    assert!(matches!(reading.run([&missing], LIMIT)?, Outcome::Errno(text) if text.contains("ENOENT")));
+    std::assert_matches!(reading.run([&missing], LIMIT)?, Outcome::Errno(text) if text.contains("ENOENT"));
     assert_eq!(reading.ignore_errnos().run([&missing], LIMIT)?, Outcome::Correct);
     Ok(())
 }
@@ -105,6 +105,6 @@ fn test_reader_detects_wrong_safetensors() -> anyhow::Result<()> {
     let reading = reader_command(SAFETENSORS, scratch.path()).ops(2);
     assert_eq!(reading.run([&target], LIMIT)?, Outcome::Correct);
     File::options().write(true).open(&copy)?.write_all_at(&[0], 8 + header.len() as u64 + 100)?;
-    assert!(matches!(reading.run([&target], LIMIT)?, Outcome::WrongByte(_)));
+    std::assert_matches!(reading.run([&target], LIMIT)?, Outcome::WrongByte(_));
     Ok(())
 }

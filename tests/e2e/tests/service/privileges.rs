@@ -263,8 +263,7 @@ fn check_tampering_fails(wrapper: &[&str]) -> anyhow::Result<()> {
         .env("KEEPER", keeper.to_string())
         .output()
         .context("setpriv and unshare of util-linux")?;
-    let (text, errors) =
-        (String::from_utf8(output.stdout)?, String::from_utf8_lossy(&output.stderr).into_owned());
+    let (text, errors) = (String::from_utf8(output.stdout)?, String::from_utf8_lossy_owned(output.stderr));
     ensure!(!text.contains("allowed"), "{text}");
     let mut expected = [0; 64];
     target.fill(crate::recovery::keeper::FILE - 64, &mut expected)?;

@@ -113,12 +113,12 @@ pub(super) fn register(lock: &PinnedLock, variant: Variant, model_dir: &Path) ->
     // while the agent runs. The two flags enable those checks. Locks that share programs have the same variant, so only
     // the first lock needs to set the flags.
     if is_first_lock && variant.held != HeldCalls::Accesses {
-        state.set(LOCK_REFUSES, REFUSE_CLOSED | REFUSE_UNHELD, 0)?;
+        state.set(LOCK_REFUSES, &(REFUSE_CLOSED | REFUSE_UNHELD), 0)?;
     }
-    state.set(LOCK_COUNT, count + 1, 0)?;
+    state.set(LOCK_COUNT, &(count + 1), 0)?;
 
     // The default value names no fanotify group yet.
-    Ok(locks(lock)?.insert(lock.id(), Lock::default(), 0)?)
+    Ok(locks(lock)?.insert(&lock.id(), &Lock::default(), 0)?)
 }
 
 /// Whether any of the files that were added to a lock still exists. Fails for a lock that an earlier release of ossc

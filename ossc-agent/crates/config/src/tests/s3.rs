@@ -37,7 +37,7 @@ fn environment_of_an_aws_user_is_honoured() {
         ("http://minio:9000", Some("eu-west-1"))
     );
     assert_eq!(config.ca_file.as_deref(), Some(Path::new("/ca.pem")));
-    assert!(matches!(config.credentials, CredentialSource::Static(keys, _) if keys.access_key_id == "id"));
+    std::assert_matches!(config.credentials, CredentialSource::Static(keys, _) if keys.access_key_id == "id");
     let ignored =
         of(&[("AWS_ENDPOINT_URL", "http://other:1"), ("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")]);
     assert_eq!(ignored.endpoint, "");
@@ -61,14 +61,14 @@ fn settings_of_one_store_do_not_reach_another() {
     ];
     let to_s3 = of(&alibaba);
     assert_eq!((to_s3.endpoint.as_str(), to_s3.region), ("", None));
-    assert!(matches!(to_s3.credentials, CredentialSource::Anonymous));
+    std::assert_matches!(to_s3.credentials, CredentialSource::Anonymous);
     let to_oss =
         of(&[&aws[..], &[("OSSC_FROM", "oss://models/"), ("OSS_ENDPOINT", "http://oss:1")]].concat());
     assert_eq!((to_oss.endpoint.as_str(), to_oss.region), ("http://oss:1", None));
-    assert!(matches!(to_oss.credentials, CredentialSource::Anonymous));
+    std::assert_matches!(to_oss.credentials, CredentialSource::Anonymous);
     let to_google = of(&[&aws[2..], &[("OSSC_FROM", "gs://models/")]].concat());
     assert_eq!((to_google.endpoint.as_str(), to_google.region), ("https://storage.googleapis.com", None));
-    assert!(matches!(to_google.credentials, CredentialSource::Anonymous));
+    std::assert_matches!(to_google.credentials, CredentialSource::Anonymous);
     let minio = r#"{"from": "s3://file/", "endpoint": "http://minio:9000"}"#;
     let config = with_file(minio, Flags::default(), &env(&[("OSSC_FROM", "gs://models/")])).unwrap();
     assert_eq!(config.sources[0].endpoint, "https://storage.googleapis.com");
@@ -76,7 +76,7 @@ fn settings_of_one_store_do_not_reach_another() {
     let off = [("AWS_EC2_METADATA_DISABLED", "true")];
     let config = with_file(file, Flags::default(), &env(&off)).unwrap().load.sources.remove(0);
     assert_eq!((config.bucket.as_str(), config.endpoint.as_str(), config.region), ("models", "", None));
-    assert!(matches!(config.credentials, CredentialSource::Anonymous));
+    std::assert_matches!(config.credentials, CredentialSource::Anonymous);
 }
 
 #[test]
@@ -252,8 +252,7 @@ fn settings_that_are_not_used_are_named() {
         ),
     ] {
         let warnings = with_file("{}", Flags::default(), &env(&[(variable, value)])).unwrap().warnings;
-        assert!(
-            matches!(&warnings[..], [only] if only.contains(words) && !only.contains("HUSH")),
+        std::assert_matches!(&warnings[..], [only] if only.contains(words) && !only.contains("HUSH"),
             "{warnings:?}"
         );
     }

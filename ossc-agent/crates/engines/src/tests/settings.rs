@@ -49,7 +49,12 @@ fn a_part_with_a_generation_is_refused() {
         format!("https://storage.googleapis.com/abc/m-00001-of-00003.gguf?generation={GENERATION}"),
     ] {
         for flags in in_each_role(&url) {
-            assert!(matches!(resolve_at_home(&flags), Err(Error::PinnedPart { .. })), "{:?}", flags.command);
+            std::assert_matches!(
+                resolve_at_home(&flags),
+                Err(Error::PinnedPart { .. }),
+                "{:?}",
+                flags.command
+            );
         }
     }
 }

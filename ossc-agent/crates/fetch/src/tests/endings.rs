@@ -28,7 +28,7 @@ fn a_body_that_always_breaks_at_the_same_byte_ends_the_load() {
     for offset in [0, BLOCK / 2] {
         let mut load = start(BLOCK, breaking_at(offset), HOUR);
         let event = load.event();
-        assert!(matches!(&event, Event::Refused(FileId(0), cause) if cause == "scripted fault"), "{event:?}");
+        std::assert_matches!(&event, Event::Refused(FileId(0), cause) if cause == "scripted fault", "{event:?}");
         assert_eq!(load.origin.requests().len(), FAST_RETRY.tries as usize);
     }
 }
@@ -37,14 +37,14 @@ fn a_body_that_always_breaks_at_the_same_byte_ends_the_load() {
 fn a_source_that_sends_a_few_bytes_for_each_connection_ends_the_load() {
     let origin = Origin::new(1 << 20, |_| Reply { break_after: Some(100), ..Reply::default() });
     let mut load = start(BLOCK, origin, HOUR);
-    assert!(matches!(load.event(), Event::Refused(..)));
+    std::assert_matches!(load.event(), Event::Refused(..));
 }
 
 #[test]
 fn a_block_arrives_through_more_broken_connections_than_it_has_tries() {
     let origin = Origin::new(1 << 20, |_| Reply { break_after: Some(MIN_CHUNK_SIZE), ..Reply::default() });
     let mut load = start(BLOCK, origin, HOUR);
-    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
     load.check_bytes(0, ByteRange::new(0, BLOCK));
     assert_eq!(load.origin.requests().len() as u64, BLOCK / MIN_CHUNK_SIZE);
 }
@@ -58,7 +58,7 @@ fn an_outage_that_begins_within_a_body_does_not_end_the_load() {
     });
     let mut load = start(BLOCK, origin, HOUR);
     assert_eq!(load.demand(0, 0, 1).recv().unwrap(), Ok(()));
-    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
 }
 
 #[test]

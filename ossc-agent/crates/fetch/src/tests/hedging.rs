@@ -39,7 +39,7 @@ fn load_with_hedge(size: u64, failure: Reply) {
     assert_eq!(load.origin.requests().iter().filter(|it| hedged(it.range)).count(), 1);
     assert_eq!(queue.with_scheduler(|scheduler| scheduler.first_failing()), None);
     assert_eq!(queue.counts().failed_blocks, 0);
-    assert!(matches!(load.event(), Event::Complete(_)));
+    std::assert_matches!(load.event(), Event::Complete(_));
     load.check_bytes(0, ByteRange::new(0, size));
 }
 

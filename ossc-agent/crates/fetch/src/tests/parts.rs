@@ -20,7 +20,7 @@ fn start(connections: u32, blocks: u64, origin: Arc<Origin>) -> Load {
 /// Checks that the file becomes complete with the right bytes.
 fn complete(mut load: Load, blocks: u64) -> Vec<Request> {
     load.fetcher.start_background();
-    assert!(matches!(load.event(), Event::Complete(FileId(0))));
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
     load.check_bytes(0, ByteRange::new(0, blocks * LARGE - 5));
     load.origin.requests()
 }

@@ -103,7 +103,7 @@ fn a_block_that_comes_twice_counts_once_for_its_readers() {
     assert!(receiver.try_recv().is_err(), "no block has failed");
 
     let again = runtime.block_on(queue.next(size, 0, true));
-    assert!(matches!(again, Work::Fetch(extent, _) if extent.blocks == (2..3)));
+    std::assert_matches!(again, Work::Fetch(extent, _) if extent.blocks == (2..3));
     queue.block_ready(FileId(0), BlockIndex(2), BlockState::Origin);
     assert_eq!(receiver.try_recv(), Ok(true));
 }
@@ -128,7 +128,7 @@ fn a_reader_waits_for_the_end_of_an_eviction_and_for_lost_blocks() {
         }
         if is_lost {
             let work = runtime.block_on(queue.next(size, 0, true));
-            assert!(matches!(work, Work::Fetch(_, Priority::Demand)), "{work:?}");
+            std::assert_matches!(work, Work::Fetch(_, Priority::Demand), "{work:?}");
             queue.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
         }
         assert_eq!(receiver.try_recv(), Ok(true));
@@ -171,7 +171,7 @@ fn an_active_connection_takes_an_awaited_part_only_if_no_spare_one_is_open() {
     assert_eq!(spare.as_mut().poll(of_spare).map(|part| part.range), Poll::Ready(reads[0]));
     assert!(wakeups.0.load(Ordering::Relaxed) > before, "the second part is left to the active connection");
     let work = active.as_mut().poll(of_active);
-    assert!(matches!(&work, Poll::Ready(Work::Part(part)) if part.range == reads[1]), "{work:?}");
+    std::assert_matches!(&work, Poll::Ready(Work::Part(part)) if part.range == reads[1], "{work:?}");
 }
 
 #[tokio::test]
@@ -192,7 +192,7 @@ fn a_block_in_flight_gets_a_part_only_if_the_policy_allows_hedging() {
     let read = ByteRange::new(500 << 20, (500 << 20) + Layout::SLICE_BYTES);
     queue.request(FileId(0), read, Priority::Demand, |_| false, Box::new(|_| {}));
     let work = Box::pin(queue.next(0, 0, true)).as_mut().poll(context);
-    assert!(matches!(work, Poll::Ready(Work::Fetch(..))), "{work:?}");
+    std::assert_matches!(work, Poll::Ready(Work::Fetch(..)), "{work:?}");
     let mut spare = Box::pin(queue.next_awaited_part(true));
     queue.request_parts_of_readers(PartPolicy { may_hedge: false, ..SLICES });
     assert!(spare.as_mut().poll(context).is_pending());

@@ -94,7 +94,7 @@ fn a_resumed_load_fetches_no_byte_twice_and_survives_a_failed_part() {
         });
         let mut load = Load::start_on(open(dir.path(), BLOCK, 4), 2, CONNECTIONS / 2, origin, FAST_RETRY);
         load.fetcher.start_background();
-        assert!(matches!(load.event(), Event::Complete(FileId(0))));
+        std::assert_matches!(load.event(), Event::Complete(FileId(0)));
         load.check_bytes(0, ByteRange::new(0, 4 * BLOCK));
 
         let requested: u64 = load.origin.requests().iter().map(|request| request.range.len()).sum();

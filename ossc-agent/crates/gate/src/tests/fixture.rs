@@ -333,7 +333,7 @@ impl Reader {
     /// Waits until it has failed with `message`.
     pub(super) fn fails_with(self, message: &str) {
         let output = self.wait();
-        let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+        let errors = String::from_utf8_lossy_owned(output.stderr);
         assert!(!output.status.success(), "read {} bytes", output.stdout.len());
         assert!(errors.contains(message), "{errors}");
         assert_eq!(output.stdout, b"", "a failed read gives no bytes");

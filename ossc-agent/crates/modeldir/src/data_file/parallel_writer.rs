@@ -36,11 +36,11 @@ pub(super) struct ParallelWriter {
 impl ParallelWriter {
     /// Writes all of `bytes` at `offset` of a file in memory. `size` is the size of the file.
     pub(super) fn write_at(&self, file: &fs::File, size: u64, bytes: &[u8], offset: u64) -> io::Result<()> {
-        // A slot is the right to call pwrite(2). `fetch_update` takes a slot by incrementing the counter, and fails
+        // A slot is the right to call pwrite(2). `try_update` takes a slot by incrementing the counter, and fails
         // if all slots are taken.
         let take_slot = |count| (count < MAX_PWRITES).then_some(count + 1);
         let are_slots_taken =
-            self.pwrites.fetch_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
+            self.pwrites.try_update(Ordering::AcqRel, Ordering::Acquire, take_slot).is_err();
         if are_slots_taken && let Some(mapping) = self.mapping(file, size) {
             let was_written = mapping.write_at(bytes, offset);
             if was_written {

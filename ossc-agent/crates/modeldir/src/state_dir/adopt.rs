@@ -294,10 +294,10 @@ mod tests {
         // As a keeper does, which returns the cache to its user before it ends.
         chown(scratch.path().join(STATE_DIR), Some(USER), None).unwrap();
         let (began, timeout) = (Instant::now(), Duration::from_millis(50));
-        assert!(matches!(open(timeout), Err(Error::Busy { pid: None, .. })));
+        std::assert_matches!(open(timeout), Err(Error::Busy { pid: None, .. }));
         assert!(began.elapsed() >= timeout);
         holder.record_load().unwrap();
-        assert!(matches!(open(Duration::from_hours(24)), Err(Error::Busy { pid: Some(_), .. })));
+        std::assert_matches!(open(Duration::from_hours(24)), Err(Error::Busy { pid: Some(_), .. }));
         drop(holder);
         open(Duration::ZERO).unwrap();
     }

@@ -354,7 +354,7 @@ mod tests {
             let (scratch, dir, child) = held_by(owner);
             let mut rollback = Rollback::default();
             let busy = Lock::acquire(&dir, scratch.path(), false, &mut rollback).unwrap_err();
-            assert!(matches!(busy, Error::Busy { pid: None, .. }), "{busy}");
+            std::assert_matches!(busy, Error::Busy { pid: None, .. }, "{busy}");
             let state = Arc::new(Mutex::new((child, 0)));
             let subscriber = tracing_subscriber::registry().with(KillLockHolder(Arc::clone(&state)));
             let taken = tracing::subscriber::with_default(subscriber, || {
@@ -378,7 +378,7 @@ mod tests {
         });
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(matches!(busy, Err(Error::Busy { pid, .. }) if pid == Some(child.id())), "{busy:?}");
+        std::assert_matches!(busy, Err(Error::Busy { pid, .. }) if pid == Some(child.id()), "{busy:?}");
     }
 
     #[test]

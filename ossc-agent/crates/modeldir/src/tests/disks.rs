@@ -249,7 +249,7 @@ fn bytes_that_the_disk_lost_are_not_complete() {
         let file = &model_files.files()[0];
         complete(file);
         let error = model_files.persist().unwrap_err();
-        assert!(matches!(&error, Error::Lost { path, .. } if path == file.path()), "{error}");
+        std::assert_matches!(&error, Error::Lost { path, .. } if path == file.path(), "{error}");
         assert!(!file.is_complete() && file.ready().count() == 0 && !file.path().exists());
         assert!(model_files.files()[1..].iter().all(|file| file.is_complete() && file.path().exists()));
         drop(model_files);
@@ -275,7 +275,7 @@ fn bytes_that_the_disk_lost_are_not_ready() {
         } else {
             model_files
                 .persist()
-                .unwrap_or_else(|error| assert!(matches!(error, Error::Lost { .. }), "{error}"));
+                .unwrap_or_else(|error| std::assert_matches!(error, Error::Lost { .. }, "{error}"));
         }
         failing.sync();
         if killed {
@@ -376,7 +376,7 @@ fn overflow_leaves_a_full_disk_and_a_shortened_file_to_pwrite() {
         assert!(!overflow_block(full, 0), "{file_system}");
         let error = full.write_at(0, &block_bytes(full, 0)).unwrap_err();
         let is_full = |source: &std::io::Error| source.kind() == std::io::ErrorKind::StorageFull;
-        assert!(matches!(&error, Error::Write { source, .. } if is_full(source)), "{file_system}: {error}");
+        std::assert_matches!(&error, Error::Write { source, .. } if is_full(source), "{file_system}: {error}");
     }
 }
 
@@ -393,7 +393,7 @@ fn overflow_that_the_disk_lost_is_not_complete() {
     complete(file);
 
     let error = model_files.persist().unwrap_err();
-    assert!(matches!(error, Error::Lost { .. }), "{error}");
+    std::assert_matches!(error, Error::Lost { .. }, "{error}");
     assert!(!file.is_complete() && file.ready().count() == 0 && !file.path().exists());
 }
 

@@ -86,7 +86,7 @@ fn unsupported_file_system_is_rejected() {
 fn model_larger_than_free_space_is_rejected() {
     let scratch = Scratch::new(Kind::Disk);
     let error = scratch.try_open(BOOT, &[object("a", 1), object("d/b", 40 << 40)]).unwrap_err();
-    assert!(matches!(error, Error::NoSpace { .. }), "{error}");
+    std::assert_matches!(error, Error::NoSpace { .. }, "{error}");
     assert!(scratch.listing().is_empty(), "the model directory is removed again, too");
 
     let mut scratch = Scratch::new(Kind::Tmpfs);
@@ -236,7 +236,7 @@ fn a_strangers_file_that_appears_late_stays() {
         fs::remove_file(scratch.path("a")).unwrap();
         fs::write(scratch.path("a"), "mine").unwrap();
         let error = model_files.publish(FileId(0)).unwrap_err();
-        assert!(matches!(error, Error::PathOccupied { .. }), "{error}");
+        std::assert_matches!(error, Error::PathOccupied { .. }, "{error}");
         assert_eq!(fs::read(scratch.path("a")).unwrap(), b"mine");
         // Instead of a file that is to be hidden.
         fs::remove_file(scratch.path("a")).unwrap();
@@ -296,7 +296,7 @@ fn misuse_and_limits_of_a_file() {
     assert_eq!(error, format!("{:?} is not complete: 1 of 2 blocks are ready", file.path()));
     for offset in [file.object().size - 1, file.object().size, u64::MAX] {
         let error = file.write_at(offset, b"xx").unwrap_err();
-        assert!(matches!(error, Error::Write { .. }), "{error}");
+        std::assert_matches!(error, Error::Write { .. }, "{error}");
     }
     assert!(file.write_at(2 * B - 7, b"xx").is_ok());
 }

@@ -426,7 +426,7 @@ fn a_dead_agents_incomplete_files_can_be_hidden_by_another_process() {
     }
     complete(&model_files.files()[1]);
     let busy = hide_incomplete(&scratch.config.model_dir, Duration::ZERO);
-    assert!(matches!(busy, Err(Error::Busy { .. })), "{busy:?}");
+    std::assert_matches!(busy, Err(Error::Busy { .. }), "{busy:?}");
     drop(model_files);
     hide_incomplete(&scratch.config.model_dir, Duration::ZERO).unwrap();
     assert_eq!((scratch.path("d/a").exists(), scratch.path("b").exists()), (true, false));

@@ -67,7 +67,7 @@ fn full_memory_is_an_error_of_the_file() {
     let (mut sender, socket) = UnixStream::pair().unwrap();
     sender.write_all(b"lost").unwrap();
     let outcome = model_files.files()[0].receive_at(socket.as_fd(), 2 * B, 4);
-    assert!(matches!(outcome, Err(ReceiveError::File(_))), "{outcome:?}");
+    std::assert_matches!(outcome, Err(ReceiveError::File(_)), "{outcome:?}");
 }
 
 /// The bytes of a slow load arrive in bursts, too.

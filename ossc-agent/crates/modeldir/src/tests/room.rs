@@ -40,7 +40,7 @@ fn an_emptied_file_has_nothing_ready_now_and_at_the_next_start() {
         fs::copy(file.path(), &copy).unwrap();
 
         let inode = file.inode();
-        assert!(matches!(file.evict().unwrap(), EvictOutcome::Freed(bytes) if bytes >= 3 * B));
+        std::assert_matches!(file.evict().unwrap(), EvictOutcome::Freed(bytes) if bytes >= 3 * B);
         let meta = file.path().metadata().unwrap();
         assert_eq!((meta.len(), meta.blocks(), meta.ino()), (file.object().size, 0, inode.ino));
         assert_eq!(meta.modified().unwrap(), file.object().modified);
@@ -72,7 +72,7 @@ fn a_source_that_began_before_an_eviction_completes_no_block() {
         file.write_at(B, &half).unwrap();
         fill(file);
         file.finalize().unwrap();
-        assert!(matches!(file.evict().unwrap(), EvictOutcome::Freed(_)));
+        std::assert_matches!(file.evict().unwrap(), EvictOutcome::Freed(_));
         file.write_at(B + B / 2, &half).unwrap();
         assert!(
             !file.commit_if_current(generation, BlockIndex(1), 7) && !file.ready().is_ready(BlockIndex(1))

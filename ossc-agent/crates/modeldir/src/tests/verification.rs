@@ -69,7 +69,7 @@ fn each_part_of_a_composite_checksum_is_hashed_as_soon_as_it_is_ready() {
     assert_eq!(hash(file), 2);
     fill_block(file, 0);
     assert_eq!(hash(file), 2);
-    assert!(matches!(file.finalize().unwrap(), FinalizeOutcome::Mismatch { .. }));
+    std::assert_matches!(file.finalize().unwrap(), FinalizeOutcome::Mismatch { .. });
     assert!(file.hash_next_block().unwrap());
     file.set_exact_digest(&digest(first.len()));
     assert_eq!((hash(file), file.finalize().unwrap()), (4, FinalizeOutcome::Verified));
@@ -126,7 +126,7 @@ fn a_file_that_was_truncated_during_its_load_is_not_complete() {
             file.open().unwrap().set_len(1000).unwrap();
             fill(file);
             let outcome = file.finalize().unwrap();
-            assert!(matches!(outcome, FinalizeOutcome::Mismatch { .. }), "{kind:?}: {outcome:?}");
+            std::assert_matches!(outcome, FinalizeOutcome::Mismatch { .. }, "{kind:?}: {outcome:?}");
 
             file.invalidate();
             complete(file);

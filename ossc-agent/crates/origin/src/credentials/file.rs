@@ -167,7 +167,7 @@ fn parse_ini(text: &str) -> Result<Credentials, String> {
     let mut sections = vec![(String::new(), ParsedKeys::default())];
     for line in text.split(['\n', '\r']).map(unquote) {
         // Remove the `export` of a shell line, and the dashes of a line that is written as a command line option.
-        let line = line.strip_prefix("export ").unwrap_or(line).trim_start_matches("--");
+        let line = line.trim_prefix("export ").trim_start_matches("--");
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }

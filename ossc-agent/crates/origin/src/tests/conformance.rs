@@ -158,8 +158,9 @@ async fn a_server_without_ranges_gives_the_rest_of_an_object() {
         assert_eq!(body.next(1).await.unwrap().unwrap(), [254], "{kind:?}");
         drop(body);
         for range in [rest, ByteRange::new(8, 1000)] {
-            assert!(
-                matches!(connection.get(&objects[1], range).await, Err(Error::NoRanges { .. })),
+            std::assert_matches!(
+                connection.get(&objects[1], range).await,
+                Err(Error::NoRanges { .. }),
                 "{kind:?}"
             );
         }

@@ -211,7 +211,7 @@ async fn head_rejects_invalid_metadata() {
             .head(&Object { key: "m/x".to_owned(), ..object(0) })
             .await
             .unwrap_err();
-        assert!(matches!(error, Error::Protocol { .. }), "{error}");
+        std::assert_matches!(error, Error::Protocol { .. }, "{error}");
     }
 }
 

@@ -99,7 +99,7 @@ async fn a_small_file_that_was_replaced_after_the_listing_is_refused() {
     let object = client.list().await.unwrap().remove(1);
     server.put(SMALL, oss_server::Object::bytes("987654321"));
     let error = read(&mut client.connection(None), &object, ByteRange::new(0, 9)).await.unwrap_err();
-    assert!(matches!(error, Error::Changed { .. }), "{error}");
+    std::assert_matches!(error, Error::Changed { .. }, "{error}");
 }
 
 #[tokio::test]

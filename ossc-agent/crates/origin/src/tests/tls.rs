@@ -79,7 +79,7 @@ async fn tls_rejects_an_untrusted_certificate() {
     std::fs::write(&ca_file, other_pem).unwrap();
     let client = Client::new(SourceConfig { ca_file: Some(ca_file), ..config(&server.url, "") }).unwrap();
     let error = client.connection(None).get(&object(10), ByteRange::new(0, 10)).await.unwrap_err();
-    assert!(matches!(error, Error::Transport { step: "connecting", .. }), "{error:?}");
+    std::assert_matches!(error, Error::Transport { step: "connecting", .. }, "{error:?}");
     assert_eq!(server.requests().len(), 0);
 }
 

@@ -195,7 +195,7 @@ mod tests {
         let ours = signer();
         let other = signer();
         let member = node(&*ours, &ours, &*ours);
-        assert!(matches!(meet(&member, &member).await, (Ok(()), Ok(()))));
+        std::assert_matches!(meet(&member, &member).await, (Ok(()), Ok(())));
 
         // Both strangers accept the member, so that only the member's check can end the handshake.
         for stranger in [node(&*other, &other, &*ours), node(&*ours, &other, &*ours)] {

@@ -169,7 +169,7 @@ fn node_that_waits_for_a_peer_does_not_let_it_wait() {
     scheduler.on_announcement(announcement("owner", vec![(OBJECT, vec![0; 2])]), now);
     assert!(scheduler.claim(AT, now));
     let mut lookup = BlockLookup::new(AT, false, now);
-    assert!(matches!(scheduler.next_step(&mut lookup, now), NextStep::Ask { .. }));
+    std::assert_matches!(scheduler.next_step(&mut lookup, now), NextStep::Ask { .. });
     let mut answer = |from: &str| {
         let from = from.parse().unwrap();
         let request =
@@ -301,7 +301,7 @@ fn a_peer_whose_answers_are_late_keeps_its_blocks_for_a_while_and_a_dead_one_doe
     let at = blocks.find(|at| !scheduler.is_assigned_to_me(*at, now)).unwrap();
     scheduler.on_poll_timeout(&peer, now);
     scheduler.on_poll_timeout(&peer, now + BUSY_TIMEOUT / 2);
-    assert!(matches!(scheduler.next_step(&mut BlockLookup::new(at, false, now), now), NextStep::Wait(_)));
+    std::assert_matches!(scheduler.next_step(&mut BlockLookup::new(at, false, now), now), NextStep::Wait(_));
     assert!(!scheduler.is_assigned_to_me(at, now) && scheduler.is_assigned_to_me(at, now + BUSY_TIMEOUT));
     scheduler.on_poll_failure(&peer);
     assert!(scheduler.is_assigned_to_me(at, now));

@@ -199,8 +199,8 @@ fn read_poll_array(tid: u32, address: u64, count: u64) -> Option<Vec<i32>> {
     let count = usize::try_from(count).ok().filter(|count| *count <= POLLED_MAX)?;
     let array = read_memory(tid, address, count * POLLFD_BYTES)?;
 
-    let entries = array.chunks_exact(POLLFD_BYTES);
-    entries.map(|entry| entry.first_chunk().copied().map(i32::from_ne_bytes)).collect()
+    let (entries, _) = array.as_chunks::<POLLFD_BYTES>();
+    entries.iter().map(|entry| entry.first_chunk().copied().map(i32::from_ne_bytes)).collect()
 }
 
 /// Returns the descriptors in the bit sets that a thread has passed to select(2). `sets` holds the addresses of the

@@ -7,7 +7,6 @@
 //! The elevated process then executes the launcher's command line. The request also carries the listing, so that the
 //! agent need not ask the source again.
 
-use std::convert::Infallible;
 use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -81,7 +80,7 @@ impl Request {
 }
 
 /// Receives the request, and executes its command line. This runs in `ossc-agent elevate`, and returns only on error.
-pub(crate) fn execute(socket: UnixStream) -> io::Result<Infallible> {
+pub(crate) fn execute(socket: UnixStream) -> io::Result<!> {
     let request = Request::receive(socket)?;
     umask(Mode::from_bits_truncate(request.umask));
 

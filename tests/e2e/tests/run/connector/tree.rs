@@ -152,7 +152,7 @@ fn an_update_stops_with_the_process_that_waits_for_it() -> anyhow::Result<()> {
     );
     let ended = shell(&machine, &script)?;
     expect_output(&ended, "")?;
-    machine.site.verify_files().with_context(|| String::from_utf8_lossy(&ended.stderr).into_owned())
+    machine.site.verify_files().with_context(|| String::from_utf8_lossy_owned(ended.stderr))
 }
 
 #[test]

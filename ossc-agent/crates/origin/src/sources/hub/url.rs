@@ -19,7 +19,7 @@ pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]
         "" | "http" | "https" => {
             let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
             let host = host.to_ascii_lowercase();
-            let name = host.strip_prefix("www.").unwrap_or(&host);
+            let name = host.trim_prefix("www.");
             let (_, endpoint) = hosts.iter().find(|(known, _)| *known == name)?;
             Some(parse_page(path).map(|url| Location { endpoint: endpoint.map(str::to_owned), ..url }))
         }
@@ -31,7 +31,7 @@ pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]
 fn parse_short(text: &str) -> Parsed {
     let text = text.trim_matches('/');
     refuse_other_kinds(text)?;
-    let text = text.strip_prefix("models/").unwrap_or(text);
+    let text = text.trim_prefix("models/");
 
     // An `@` starts the revision only if it directly follows the repository's name. An `@` after the second slash
     // belongs to the path.
@@ -59,7 +59,7 @@ fn parse_short(text: &str) -> Parsed {
 fn parse_page(path: &str) -> Parsed {
     let path = path.split(['?', '#']).next().unwrap_or(path).trim_matches('/');
     refuse_other_kinds(path)?;
-    let path = path.strip_prefix("models/").unwrap_or(path);
+    let path = path.trim_prefix("models/");
 
     let mut parts = path.split('/');
     let repository = [parts.next(), parts.next()].into_iter().flatten().collect::<Vec<_>>().join("/");

@@ -208,7 +208,7 @@ impl Registry {
         id: &str,
         digest: Option<Digest>,
     ) -> Result<Object> {
-        let name = name.strip_prefix("./").unwrap_or(name);
+        let name = name.trim_prefix("./");
         let checked =
             validate_object_name(name).map_err(|reason| format!("{name} cannot be a file: {reason}"));
         checked

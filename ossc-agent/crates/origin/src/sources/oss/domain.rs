@@ -84,7 +84,7 @@ pub(crate) fn region_id(text: &str) -> Option<String> {
         return AliyunEndpoint::parse(&text)?.region;
     }
 
-    let name = text.strip_prefix("oss-").unwrap_or(&text);
+    let name = text.trim_prefix("oss-");
     let id = ENDPOINT_SUFFIXES
         .iter()
         .find_map(|suffix| name.strip_suffix(suffix))
@@ -112,7 +112,7 @@ pub(crate) fn region_for_city(text: &str) -> Option<String> {
 /// Returns `None` if the text is not a region.
 pub(crate) fn endpoint_for_region(text: &str) -> Option<String> {
     let text = text.to_ascii_lowercase();
-    let name = text.strip_prefix("oss-").unwrap_or(&text);
+    let name = text.trim_prefix("oss-");
     let has_region_prefix = REGION_PREFIXES.iter().any(|area| name.split('-').next() == Some(area));
     let is_region = has_region_prefix && !text.contains('.') && region_id(&text).is_some();
     is_region.then(|| format!("oss-{name}{DOMAIN}"))
