@@ -196,12 +196,16 @@ fn the_text_of_a_script_does_not_change_what_is_loaded() -> anyhow::Result<()> {
     let machine = machine()?;
     machine.put("voices/a.txt", "voice");
     let script = "#!/bin/sh\nexport HF_HUB_OFFLINE=1\n: local_files_only=True models--org--name\n";
-    machine.install("entrypoint.sh", script)?;
+    machine.install("entrypoint.sh", &format!("{script}{WAIT_IN_SHELL}\n"))?;
 
+    let go = machine.home().join("go");
     let start = machine.run().option("--from", machine.site.origin().path());
-    let ended = start.command(["entrypoint.sh"]).run()?;
-    machine.wait_until_idle()?;
-    ended.expect_event("unread_files_skipped", &["--include"])
+    let running = start.env("WAIT_FOR", &go).command(["entrypoint.sh"]).spawn()?;
+    running.wait_for("unread_files_skipped")?;
+
+    fs::write(go, "")?;
+    running.wait()?.expect_status(exit::OK)?;
+    machine.wait_until_idle()
 }
 
 #[test]

@@ -139,7 +139,7 @@ fn a_restart_during_an_outage_gets_the_loaded_version_with_a_warning_slow() -> a
     let output = shell_across(&machine, &script, || faults.add(outage.operation(Operation::List)))?;
 
     let log = expect_output(&output, &lines(&[OLD, OLD]))?;
-    ensure!(log.contains("without comparing it with its source"), "{log}");
+    ensure!(log.contains("using the complete model of an earlier load"), "{log}");
     Ok(())
 }
 
