@@ -42,7 +42,7 @@ impl Play<'_> {
         check_worker(self.oracle, first).context("rule 2, the first start")?;
         self.node.source.take_sent()?;
 
-        if expected != Expected::Model(Version::Two) {
+        if expected != Expected::Model(Version::Two) && !client_fills_disk(self.cell) {
             self.later_start().context("rule 2, a later start")?;
         }
         Ok(())
@@ -93,12 +93,16 @@ fn expected_beside(cell: Cell) -> Expected {
         Entrance::Connector => Expected::Model(Version::One),
         Entrance::Volume if cell.has_copy_dir() => Expected::Model(Version::One),
         _ if cell.has_model_dir() => Expected::Error,
-        // The first start has the hub's folder in memory, so the client of the second one downloads to the full disk.
-        Entrance::RunHub if cell.place == Place::MemoryWithoutRoom => Expected::ModelOrError(Version::Two),
+        _ if client_fills_disk(cell) => Expected::ModelOrError(Version::Two),
         // Both starts name the same `--copy-dir`.
         _ if cell.has_copy_dir() => Expected::ModelOrError(Version::Two),
         _ => Expected::Model(Version::Two),
     }
+}
+
+/// Whether the hub's client in the second start takes the rest of the disk, because the first has the folder in memory.
+fn client_fills_disk(cell: Cell) -> bool {
+    cell.entrance == Entrance::RunHub && cell.place == Place::MemoryWithoutRoom
 }
 
 /// Fails unless the worker of this start reads version one, and ends the start.

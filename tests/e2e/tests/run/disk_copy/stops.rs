@@ -165,9 +165,9 @@ fn the_earlier_commit_returns_after_huggingface_hub_has_moved_the_branch_to_a_ki
 
         server.set_refusing(true)?;
         if is_downloaded_first {
-            let cached = download.arg("--cache").run()?;
-            cached.expect_status(exit::OK)?;
-            ensure!(cached.output.contains(&earlier), "{}", cached.output);
+            // The records describe the new commit, so the download cannot tell that the earlier one is whole.
+            download.arg("--cache").run()?.expect_status(exit::NETWORK)?;
+            ensure!(fs::read_to_string(&branch)? == earlier, "the branch has not returned");
         }
         site.expect(&site.run(&site.start())?, "v1", "disk")?;
     }
