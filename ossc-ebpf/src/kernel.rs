@@ -28,6 +28,7 @@ pub(crate) fn current_task() -> Address {
 }
 
 /// Looks up the `struct file` of one of the current thread's file descriptors.
+#[inline(always)]
 pub(crate) fn file_of_descriptor(descriptor: u64) -> Option<Address> {
     let files: Address = member(current_task(), setting!(offsets.task_files))?;
     let table: Address = member(files, setting!(offsets.files_fdt))?;

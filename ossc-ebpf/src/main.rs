@@ -9,7 +9,8 @@
 //! downloaded. If ossc's processes die, the reader would get zeros instead, so these programs make its calls fail,
 //! or kill it.
 //!
-//! `cargo xtask ebpf` compiles the programs. They must pass the verifier of Linux 5.10.
+//! `cargo xtask ebpf` compiles the programs. They must pass the verifier of Linux 5.10. LLVM returns a pair, such as
+//! an `Option` of an address, in two registers, which the verifier refuses. So a function with such a result is inlined.
 #![no_std]
 #![no_main]
 #![expect(unsafe_code, reason = "kernel memory is read through raw pointers")]

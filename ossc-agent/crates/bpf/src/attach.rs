@@ -376,7 +376,7 @@ fn describe_load_error(error: &ProgramError) -> String {
 /// Returns the reason why the verifier rejected a program. The reason is the last line of the log, apart from the
 /// statistics at its end (`bpf_check` in kernel/bpf/verifier.c).
 pub(super) fn verifier_error(log: &str) -> &str {
-    const STATISTICS: [&str; 3] = ["verification time", "stack depth", "processed"];
+    const STATISTICS: [&str; 4] = ["verification time", "stack depth", "subprog ", "processed"];
     let is_reason = |line: &&str| !line.is_empty() && !STATISTICS.iter().any(|start| line.starts_with(start));
     log.lines().rev().map(str::trim).find(is_reason).unwrap_or("the verifier gives no reason")
 }
@@ -427,6 +427,8 @@ mod tests {
         let log = "0: R1=ctx(off=0,imm=0) R10=fp0\n49: (85) call bpf_probe_read#4\nunknown func bpf_probe_read#4\n\
             verification time 1359 usec\nstack depth 80+0\nprocessed 20 insns (limit 1000000)\n";
         assert_eq!(super::verifier_error(log), "unknown func bpf_probe_read#4");
+        let log = "R2 !read_ok\nsubprog 2 (<unknown>) static insns_self 410 insns_total 410 stack 8\n";
+        assert_eq!(super::verifier_error(log), "R2 !read_ok");
         assert_eq!(super::verifier_error(""), "the verifier gives no reason");
     }
 }

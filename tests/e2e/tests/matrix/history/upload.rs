@@ -42,7 +42,14 @@ impl Play<'_> {
         check_worker(self.oracle, first).context("rule 2, the first start")?;
         self.node.source.take_sent()?;
 
-        if expected != Expected::Model(Version::Two) && !client_fills_disk(self.cell) {
+        if expected == Expected::Model(Version::Two) {
+            return Ok(());
+        }
+        if self.cell.entrance == Entrance::RunHub {
+            // The client of the second start may have fetched files, and syncs none.
+            self.node.sync()?;
+        }
+        if !client_fills_disk(self.cell) {
             self.later_start().context("rule 2, a later start")?;
         }
         Ok(())
@@ -50,11 +57,6 @@ impl Play<'_> {
 
     /// Runs a start when no program uses version one any more.
     fn later_start(&self) -> anyhow::Result<()> {
-        if self.cell.entrance == Entrance::RunHub {
-            // The client of the second start may have fetched files, and syncs none.
-            self.node.sync()?;
-        }
-
         let mut start = Start::begin(self.node, self.cell.after_upload())?;
         self.serve(&mut start, Version::Two)?;
         ensure!(start.end()?, "the program has its model, but the start has ended with an error");

@@ -447,8 +447,12 @@ fn an_update_that_a_user_takes_back_warns_of_no_link_below_run() -> anyhow::Resu
     let with_tmpfs =
         ["unshare", "--mount", "sh", "-c", r#"mount -t tmpfs -o mode=755 none /run && exec "$0" "$@""#];
     let start = site.script("true").wrapped_by([&with_tmpfs[..], &user::SETPRIV].concat());
-    let ended = site.run(&start)?;
+    let mut running = start.spawn()?;
+    // The loader takes the update back after the program has ended.
+    running.process().wait(TIMEOUT)?;
+    site.machine.wait_until_idle()?;
 
+    let ended = running.wait()?;
     ended.expect_event("earlier_version_restored", &[])?;
     ensure!(!ended.log_text().contains("/run/ossc"), "{}", ended.log_text());
     site.expect_stored("v1")
