@@ -89,9 +89,10 @@ impl Build {
             return path.canonicalize().with_context(|| format!("{variable} names {}", path.display()));
         }
 
-        // For example target/debug/deps/main-0123.
+        // Cargo keeps this file in the folder of each profile, such as target/debug.
         let test = std::env::current_exe().context("own path")?;
-        let profile = test.parent().and_then(Path::parent).context("the target folder")?;
+        let profile = test.ancestors().find(|folder| folder.join(".cargo-lock").exists());
+        let profile = profile.context("the target folder")?;
         let target = profile.parent().context("the target folder")?;
         let candidates = match self {
             Self::UnderTest => vec![profile.to_owned(), target.join("debug"), target.join("release")],

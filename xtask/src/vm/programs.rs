@@ -63,7 +63,9 @@ impl Programs {
         let mut command = cmd::cargo(&["test", "--no-run", "--test=main"]);
         link_statically(arch, &mut command);
         let built = build_programs(command.args(build::WORKSPACE_PACKAGES))?;
-        let tests = built.iter().find(|path| path.parent().is_some_and(|dir| dir.ends_with("deps")));
+        let tests = built
+            .iter()
+            .find(|path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"main-")));
         let tests = tests.context("cargo has not built the end-to-end tests")?.clone();
         if arch == HOST {
             let agent = agent.canonicalize().with_context(|| format!("no agent at {}", agent.display()))?;
