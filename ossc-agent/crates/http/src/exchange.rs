@@ -197,18 +197,19 @@ impl Exchange<'_> {
     /// Sends the request on an idle connection if there is one, and otherwise on a new connection.
     async fn first_attempt(&self, observed: &mut ObservedRequest) -> io::Result<Received> {
         let to = self.request.authority;
+        let with_advice = |received| if to.tls { received } else { suspect_tls(received) };
+
         if let Some(idle) = self.dialer.pool.take(to, self.source) {
             lock(&self.tried).extend(idle.remote.as_ref().map(Remote::address));
             match self.send(idle, observed).await {
                 // The server may just have closed the idle connection (RFC 9112, 9.3.1), so retry on a new connection.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => lock(&self.tried).clear(),
-                result => return result,
+                received => return with_advice(received),
             }
         }
 
         let stream = self.dialer.dial(to, self.request.hub, self.source, Some(&self.tried)).await?;
-        let received = self.send(stream, observed).await;
-        if to.tls { received } else { suspect_tls(received) }
+        with_advice(self.send(stream, observed).await)
     }
 
     /// Sends the request to another address after `delay`, and to further addresses later. The future completes only
@@ -271,7 +272,7 @@ impl Exchange<'_> {
     }
 }
 
-/// Adds advice to the result of a plain request on a new connection, if the server acts like one that expects TLS.
+/// Adds advice to the result of a plain request, if the server acts like one that expects TLS.
 fn suspect_tls(result: io::Result<Received>) -> io::Result<Received> {
     match result {
         Ok(received) if received.head.status == StatusCode::BAD_REQUEST => {
@@ -402,6 +403,11 @@ mod tests {
 
     /// The error of a request to a server that sends `answer` and hangs up.
     async fn error_of(scheme: &str, answer: &[u8]) -> String {
+        error_after(scheme, answer, async |_, _| ()).await
+    }
+
+    /// The same, after a first step with the dialer.
+    async fn error_after(scheme: &str, answer: &[u8], first: impl AsyncFn(&Dialer, &Authority)) -> String {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let authority = &Authority::parse(&format!("{scheme}://{}", listener.local_addr().unwrap())).unwrap();
         let server = async {
@@ -411,6 +417,8 @@ mod tests {
         };
 
         let dialer = Dialer::new(Some(crate::tls::client_config(None).unwrap()), Vec::new(), Arc::default());
+        first(&dialer, authority).await;
+
         let info = RequestInfo::control(Operation::Probe, "/", 1);
         let body = Bytes::new();
         let request =
@@ -433,5 +441,8 @@ mod tests {
             let error = error_of(scheme, answer).await;
             assert!(error.contains(advice), "{scheme}, {answer:?}: {error}");
         }
+
+        let error = error_after("http", page, async |dialer, to| dialer.connect_ahead(to).await).await;
+        assert!(error.contains("write https://"), "{error}");
     }
 }
