@@ -48,6 +48,9 @@ pub enum Error {
          with `sudo --preserve-env=NAME,... ossc-agent`"
     )]
     MissingUnderSudo(Box<Self>),
+    /// A setting is missing, and the configuration file has a key that may be a misspelling of it.
+    #[error("the configuration file has the unknown key '{key}', and {missing}")]
+    MissingBesideKey { key: String, missing: Box<Self> },
     /// The URL of the model is invalid. Despite the variant's name, the URL may be of any kind.
     #[error(
         "'{text}' is not {kind}: {why}; hint: write oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/ or hf://ORG/NAME"
@@ -75,7 +78,9 @@ impl Error {
     #[must_use]
     pub fn is_no_model(&self) -> bool {
         match self {
-            Self::MissingUnderSudo(error) => error.is_no_model(),
+            Self::MissingUnderSudo(error) | Self::MissingBesideKey { missing: error, .. } => {
+                error.is_no_model()
+            }
             error => matches!(error, Self::NoModel { .. } | Self::LeftToEngine { .. }),
         }
     }
@@ -83,7 +88,10 @@ impl Error {
     /// Whether a setting that the command needs has no value.
     #[must_use]
     pub fn is_missing(&self) -> bool {
-        matches!(self, Self::MissingUnderSudo(_) | Self::Setting(SettingError::Missing { .. }))
+        match self {
+            Self::MissingBesideKey { missing, .. } => missing.is_missing(),
+            error => matches!(error, Self::MissingUnderSudo(_) | Self::Setting(SettingError::Missing { .. })),
+        }
     }
 
     /// Builds the error for a wrong value. A password or a signature in a URL is left out.

@@ -22,7 +22,7 @@ use std::time::Duration;
 use hyper::Uri;
 use zeroize::Zeroizing;
 
-use super::keys::Object;
+use super::keys::{self, Object};
 use super::merge::{Merged, given_urls, merge};
 use super::program::CommandReading;
 use super::{
@@ -65,29 +65,41 @@ pub(super) fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error>
 ///
 /// `reading` describes the program in `flags`. `ossc_engines::resolve` supplies it.
 pub fn resolve_for(flags: &Flags, env: &Environment, reading: CommandReading) -> Result<Config, Error> {
-    if flags.subcommand.is_run() {
-        return check(flags, &merge_for_run(flags, env, reading)?, env);
-    }
+    let is_run = flags.subcommand.is_run();
+    let (file, path) = if is_run { read_file_for_run(flags, env)? } else { read_file(flags, env)? };
+    let unknown_key = keys::unknown(&file).into_iter().next();
 
-    let (file, path) = read_file(flags, env)?;
     let config = merge(flags, env, reading, file, &path).and_then(|merged| check(flags, &merged, env));
-    config.map_err(|error| explain_missing(error, env))
+    config.map_err(|error| {
+        let error = if is_run { error } else { explain_missing(error, env) };
+        match unknown_key {
+            Some(key) if error.is_missing() || matches!(error, Error::NoModel { .. }) => {
+                Error::MissingBesideKey { key: escape_control(&key), missing: Box::new(error) }
+            }
+            _ => error,
+        }
+    })
 }
 
 /// Merges the settings of `run`.
-///
-/// A default configuration file that this user cannot read belongs to the node's service alone. Any other fault of the
-/// file is an error, because the file may name a proxy.
 pub(super) fn merge_for_run(
     flags: &Flags,
     env: &Environment,
     reading: CommandReading,
 ) -> Result<Merged, Error> {
-    let (file, path) = match read_file(flags, env) {
-        Err(Error::Read { .. }) if flags.config.is_none() => Default::default(),
-        result => result?,
-    };
+    let (file, path) = read_file_for_run(flags, env)?;
     merge(flags, env, reading, file, &path)
+}
+
+/// Reads the configuration file for `run`.
+///
+/// A default configuration file that this user cannot read belongs to the node's service alone. Any other fault of the
+/// file is an error, because the file may name a proxy.
+fn read_file_for_run(flags: &Flags, env: &Environment) -> Result<(Object, PathBuf), Error> {
+    match read_file(flags, env) {
+        Err(Error::Read { .. }) if flags.config.is_none() => Ok(Default::default()),
+        result => result,
+    }
 }
 
 /// Builds an agent's configuration from a configuration file and an environment, without flags. `name` identifies the

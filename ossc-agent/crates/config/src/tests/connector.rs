@@ -122,6 +122,15 @@ fn empty_connector_settings_are_unset() {
 }
 
 #[test]
+fn a_missing_setting_names_the_key_that_may_be_its_misspelling() {
+    let env = Environment::from(base_env()).with("MODEL_DIR", "");
+    let error = with_file(r#"{"modleDir": "/srv/model"}"#, Flags::default(), &env).unwrap_err();
+
+    assert!(error.is_missing());
+    assert!(error.to_string().contains("unknown key 'modleDir', and no model directory"), "{error}");
+}
+
+#[test]
 fn ineffective_connector_settings_cause_warnings() {
     let env = Environment::from(base_env());
     for (json, word) in [
