@@ -447,14 +447,12 @@ fn an_update_that_a_user_takes_back_warns_of_no_link_below_run() -> anyhow::Resu
     let with_tmpfs =
         ["unshare", "--mount", "sh", "-c", r#"mount -t tmpfs -o mode=755 none /run && exec "$0" "$@""#];
     let start = site.script("true").wrapped_by([&with_tmpfs[..], &user::SETPRIV].concat());
-    let mut running = start.spawn()?;
-    // The loader takes the update back after the program has ended.
-    running.process().wait(TIMEOUT)?;
-    site.machine.wait_until_idle()?;
+    // The loader takes the update back after the program has ended, when it has left the caller's pipe.
+    let log = site.machine.home().join("log");
+    site.run(&start.option("--log-path", &log))?;
 
-    let ended = running.wait()?;
-    ended.expect_event("earlier_version_restored", &[])?;
-    ensure!(!ended.log_text().contains("/run/ossc"), "{}", ended.log_text());
+    let log = fs::read_to_string(log)?;
+    ensure!(log.contains("earlier_version_restored") && !log.contains("/run/ossc"), "{log}");
     site.expect_stored("v1")
 }
 
