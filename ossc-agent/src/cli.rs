@@ -70,7 +70,7 @@ enum CliCommand {
     /// Start a program while its model downloads, as any user
     ///
     /// The program runs as you, with your environment. Known engines and clients of Hugging Face start at once. Other
-    /// programs start at once with `--ld-preload on`, as root or with --sudo; otherwise they start after the download.
+    /// programs start at once with `--ld-preload on` or with --sudo; otherwise they start after the download.
     ///
     /// For example: ossc-agent run vllm serve s3://my-bucket/qwen3
     Run(Box<run::Run>),

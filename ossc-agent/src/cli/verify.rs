@@ -79,7 +79,7 @@ impl Verify {
 pub(super) fn resolve_access(AccessFlags(flags): AccessFlags) -> Result<Config, Exit> {
     let is_obeyed = |option: &String| {
         AccessFlags::SHOWN_OPTIONS.contains(&option.as_str())
-            || ["--log-format", "--block-size"].contains(&option.as_str())
+            || ["--log-format", "--block-size", "--force-update"].contains(&option.as_str())
             || (option == "--log-path" && !has_log_file(&flags))
     };
     if let Some(option) = flags.given_options().iter().find(|option| !is_obeyed(option)) {

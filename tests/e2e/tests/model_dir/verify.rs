@@ -31,9 +31,14 @@ pub(crate) fn verify(site: &TestNode, arguments: &[&str]) -> anyhow::Result<Outp
 
 /// Checks the exit status with JSON output, as a table and with `--deep`. Returns the table of `--deep`.
 fn expect(site: &TestNode, status: i32, deep_status: i32) -> anyhow::Result<String> {
+    expect_with(site, &[], status, deep_status)
+}
+
+/// The same with further options.
+fn expect_with(site: &TestNode, options: &[&str], status: i32, deep_status: i32) -> anyhow::Result<String> {
     let mut text = String::new();
     for (arguments, status) in [(&["--json"] as &[_], status), (&[], status), (&["--deep"], deep_status)] {
-        let output = verify(site, arguments)?;
+        let output = verify(site, &[options, arguments].concat())?;
         text = String::from_utf8_lossy_owned(output.stdout);
         let errors = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.code() == Some(status), "{arguments:?}: {}\n{text}{errors}", output.status);
@@ -160,7 +165,8 @@ pub(crate) fn verify_detects_changed_objects() -> anyhow::Result<()> {
     server.put(&keys[0], Object::synthetic(77, SHARD));
     server.delete(&keys[1]);
     server.put(&format!("{PREFIX}new.bin"), Object::synthetic(78, MIB));
-    let text = expect(&site, DIFFERENT, DIFFERENT)?;
+    // Without that option, the missing shard would end the comparison.
+    let text = expect_with(&site, &["--force-update"], DIFFERENT, DIFFERENT)?;
     expect_output(&text, &["the source has version", "no longer in the source", "never loaded", "1 of 4"])
 }
 
