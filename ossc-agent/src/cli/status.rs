@@ -26,6 +26,8 @@ use ossc_status::{Client, WindowSize};
 
 /// Interval between two queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest pause between two queries of `--wait`.
+const MIN_WAIT_PAUSE: Duration = Duration::from_millis(20);
 /// How often `--wait` prints why the load is not ready yet.
 const MESSAGE_INTERVAL: Duration = Duration::from_secs(10);
 /// The message for a download that has exited before it finished.
@@ -256,6 +258,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
     let mut seen_kind = None;
     let mut last_message: Option<Instant> = None;
     let mut model_dir = which.model_dir().await;
+    let mut asked_at = Instant::now();
 
     loop {
         // Each arm either returns, or yields the reason why the load is not ready yet.
@@ -288,6 +291,7 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
                     // Every running load holds the `UsageLock` of its directory.
                     if UsageLock::is_held(dir) || agent::is_loaded(dir) {
                         seen_kind = Some(LoaderKind::Download);
+                        asked_at = Instant::now();
                         continue;
                     }
                     return exit::with_message(INCOMPLETE, Exit::NOT_YET);
@@ -306,12 +310,21 @@ async fn check_ready(which: &AgentSelector, ready: ReadyCondition, wait: bool) -
             print_message(format_args!("waiting: {why}"));
             last_message = Some(Instant::now());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+
+        tokio::time::sleep(pause_after(asked_at.elapsed())).await;
+        asked_at = Instant::now();
         // Until a load has answered, resolve the directory again: the load of a URL may have started meanwhile.
         if seen_kind.is_none() {
             model_dir = which.model_dir().await;
         }
     }
+}
+
+/// The pause of `--wait` after a query that took this long.
+///
+/// The status of a large model takes the load some time to collect, so queries get only about a tenth of the time.
+fn pause_after(query: Duration) -> Duration {
+    (query * 10).clamp(MIN_WAIT_PAUSE, POLL_INTERVAL)
 }
 
 /// Reports why a query was not answered. If the last load completed the model, the message does not advise starting a
@@ -540,6 +553,12 @@ fn with_client(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_slow_query_makes_the_wait_pause_long() {
+        let pause = |query| pause_after(Duration::from_millis(query)).as_millis();
+        assert_eq!([0, 1, 30, 5000].map(pause), [20, 20, 300, 1000]);
+    }
 
     #[test]
     fn a_path_becomes_a_name_below_the_model() {
