@@ -1,11 +1,12 @@
 //! Parses the command line of `ossc-agent`, and runs the requested command.
 //!
 //! With a subcommand, as in `ossc-agent run vllm serve MODEL`, a submodule does the work. Without a subcommand, the
-//! process becomes the agent.
+//! submodule `agent` does.
 //!
 //! This module sets up logging, and turns the outcome into an exit status. All other decisions are made in the crate
 //! `config` and in the modules `agent` and `run`.
 
+mod agent;
 mod agent_options;
 mod cache;
 mod connector;
@@ -33,16 +34,10 @@ mod trace;
 mod verify;
 mod warm;
 
-use std::fs::File;
-use std::io::Write as _;
-
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::agent;
-use ossc_base::env_vars;
-use ossc_base::error_chain;
-use ossc_config::{Environment, Flags};
+use ossc_config::Flags;
 use ossc_sys::privileges;
 
 pub use exit::Exit;
@@ -52,7 +47,7 @@ pub use reference::reference;
 ///
 /// `run` needs no privileges. Without a command, the agent is a service and needs root: the files appear in the model
 /// directory at once, and each program that reads them waits only for the bytes that it needs. The service runs until
-/// SIGTERM or SIGINT, or as long as the PROGRAM after `--`.
+/// SIGTERM or SIGINT, or as long as the PROGRAM after `--`. With --pid or --cgroup, it asks sudo itself.
 #[derive(Debug, Parser)]
 #[command(name = "ossc-agent", version, after_long_help = exit::HELP)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -130,7 +125,7 @@ enum CliCommand {
     Csi(csi::Csi),
     /// Write the manual pages and the shell completions, for packages
     Manual(manual::Manual),
-    /// The process that `run --sudo` starts
+    /// The process that sudo starts
     #[command(hide = true)]
     Elevate,
     /// A process that `run` starts beside its program
@@ -194,51 +189,9 @@ pub fn run() -> Exit {
     if handles_secrets && let Err(source) = privileges::set_nondumpable() {
         return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
-    if let Some(task) = cli.task {
-        return task.run();
-    }
-
-    // There is no subcommand, so run the agent.
-    //
-    // An earlier agent may have left readers blocked, and systemd passes on the descriptors that belong to them. The
-    // kernel identifies each blocked reader by a descriptor number, which must still be free in this process. So take
-    // the descriptors before anything else opens a file.
-    let listen_fds = agent::ListenFds::take();
-    let environment = Environment::from_process();
-    if let Err(source) = privileges::set_nondumpable() {
-        return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
-    }
-
-    // On Kubernetes, the driver starts the agent. The driver names a file in which it expects the agent's error.
-    let report = |error: &agent::Error, log_on_stderr| {
-        if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
-            // If the file cannot be written, the CSI driver reports the exit status instead.
-            File::create_new(path).and_then(|mut file| write!(file, "{}", error_chain(error))).ok();
-        }
-        exit::report(error, log_on_stderr)
-    };
-
-    let config = match ossc_engines::resolve(&cli.flags, &environment) {
-        Ok(config) => config,
-        Err(error) => return report(&error.into(), exit::NO_LOG_ON_STDERR),
-    };
-    // Remove the secrets from the environment. From here on only `config` has them, and it wipes them when dropped.
-    privileges::wipe_env_vars(&ossc_config::secret_variables_of(&config));
-
-    let log = match logging::start(&config.log) {
-        Ok(log) => log,
-        Err(error) => return report(&error, exit::NO_LOG_ON_STDERR),
-    };
-    let log_on_stderr = log.is_none();
-    // `agent::run` sets this flag once the model's files are visible. This caller does not need it.
-    let mut has_started = false;
-    match agent::run(&config, agent::FromLauncher::default(), listen_fds, log, &mut has_started) {
-        Ok(outcome) => Exit::from(outcome),
-        Err(error) => {
-            let exit = report(&error, log_on_stderr);
-            run::suggest_without_privileges(&error, &arguments);
-            exit
-        }
+    match cli.task {
+        Some(task) => task.run(),
+        None => agent::run(&cli.flags, &arguments),
     }
 }
 

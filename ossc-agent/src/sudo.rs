@@ -2,6 +2,7 @@
 //!
 //! The commands `run --sudo` and `trace` need root for a part of their work, but the user's program must not run as
 //! root. So they start the program themselves, and leave the privileged work to the helper, `ossc-agent elevate`.
+//! With `--pid` or `--cgroup`, the helper becomes the agent, and the user's process [stands in](stand_in) for it.
 //!
 //! The helper gets its settings through a Unix socket. The environment is unsuitable, because sudo may filter it. The
 //! standard input is unsuitable too, because sudo may log it (`log_input`, sudoers(5)). So the standard input carries
@@ -12,20 +13,27 @@
 //!    sudo cannot ask.
 //! 2. With the task, in a process group of its own. When the user presses Ctrl-Z, sudo sends another stop signal to its
 //!    whole process group. That signal must not reach the user's program.
-//! 3. To forget the password, before the user's program starts.
+//! 3. To forget the password, if a program of the user starts next.
+
+pub(crate) mod stand_in;
 
 use std::env;
+use std::ffi::OsStr;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufRead as _, ErrorKind, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::unistd::geteuid;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd::{Pid, geteuid};
 
+use ossc_base::env_vars::secret::OSSC_SIGNED_URLS;
 use ossc_sys::command::shell_status;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::process::find_program;
@@ -34,12 +42,16 @@ use ossc_sys::unix_socket;
 
 /// How often to poll for the connection of the elevated process, and for the exit of sudo.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often to check whether sudo has stopped.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum length of the line on standard input.
 const MAX_LINE_BYTES: u64 = 256;
 
 /// What the elevated process does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Task {
+    /// It becomes the agent of `--pid` or `--cgroup`.
+    Agent,
     /// It loads the model of `run --sudo`.
     Run,
     /// It runs the eBPF programs of `trace`.
@@ -49,6 +61,7 @@ pub(crate) enum Task {
 impl Task {
     fn name(self) -> &'static str {
         match self {
+            Self::Agent => "agent",
             Self::Run => "run",
             Self::Trace => "trace",
         }
@@ -86,14 +99,26 @@ pub(crate) fn start(task: Task) -> Result<Elevated, Failure> {
     let started = log_in().and_then(|()| spawn(task));
 
     // Make sudo forget the password. Normally sudo remembers the password for all processes on the terminal, so the
-    // user's program could otherwise become root.
-    Command::new("sudo").arg("-k").stdin(Stdio::null()).status()?;
+    // user's program could otherwise become root. `Task::Agent` starts no program, and so leaves sudo as if the user
+    // had typed it.
+    if task != Task::Agent {
+        sudo().arg("-k").stdin(Stdio::null()).status()?;
+    }
     started
+}
+
+/// The command sudo, without the secrets of this process. Its log in JSON has the variables that a policy keeps.
+fn sudo() -> Command {
+    let mut command = Command::new("sudo");
+    for name in ossc_config::secret_variables().into_iter().chain([OSSC_SIGNED_URLS]) {
+        command.env_remove(OsStr::from_bytes(name.to_bytes()));
+    }
+    command
 }
 
 /// Lets sudo ask for the password, in the foreground.
 fn log_in() -> Result<(), Failure> {
-    let mut login = Command::new("sudo");
+    let mut login = sudo();
     login.arg("--").arg(env::current_exe()?).arg("elevate").stdin(Stdio::null()).stdout(Stdio::null());
 
     // Defer Ctrl-C until sudo has exited. sudo turns the terminal's echo off for its prompt. If this process exited
@@ -108,7 +133,7 @@ fn spawn(task: Task) -> Result<Elevated, Failure> {
     let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
     listener.set_nonblocking(true)?;
 
-    let mut command = Command::new("sudo");
+    let mut command = sudo();
     // `-n` makes sudo fail instead of asking for a password. Group 0 means a new process group.
     command.args(["-n", "--"]).arg(env::current_exe()?).arg("elevate").process_group(0);
     let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
@@ -134,6 +159,21 @@ fn spawn(task: Task) -> Result<Elevated, Failure> {
     }
 }
 
+/// Sends SIGCONT to sudo whenever it stops.
+///
+/// sudo stops along with its child. A stopped sudo would not notice that the child continues or exits.
+pub(crate) async fn keep_running(sudo: u32) {
+    let sudo = Pid::from_raw(sudo.cast_signed());
+    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    loop {
+        tokio::time::sleep(STOP_POLL_INTERVAL).await;
+        if let Ok(WaitStatus::Stopped(..)) = waitid(Id::Pid(sudo), flags) {
+            // Although sudo runs as root, any process of the same session may send it SIGCONT (kill(2)).
+            kill(sudo, Signal::SIGCONT).ok();
+        }
+    }
+}
+
 /// Connects `ossc-agent elevate` to the process that started it through sudo.
 ///
 /// Returns `None` if the standard input is empty. Such a call of sudo only serves to ask for the password.
@@ -145,7 +185,7 @@ pub(crate) fn connect() -> io::Result<Option<(Task, UnixStream)>> {
     }
 
     let (task_name, socket_name) = line.trim_end().split_once(' ').ok_or(ErrorKind::InvalidData)?;
-    let task = [Task::Run, Task::Trace].into_iter().find(|task| task.name() == task_name);
+    let task = [Task::Agent, Task::Run, Task::Trace].into_iter().find(|task| task.name() == task_name);
     let task = task.ok_or(ErrorKind::InvalidData)?;
 
     let socket = UnixStream::connect_addr(&SocketAddr::from_abstract_name(socket_name)?)?;

@@ -1,4 +1,4 @@
-//! `ossc-agent elevate`: the process that sudo starts for `run --sudo` and for `trace`.
+//! `ossc-agent elevate`: the process that sudo starts for an agent or a tracer.
 
 use super::exit::{self, Exit};
 use super::trace;
@@ -10,7 +10,9 @@ pub(super) fn run() -> Exit {
     let served = match sudo::connect() {
         // `execute` replaces this process, so it returns only an error. The empty `match` converts the success type,
         // which has no values.
-        Ok(Some((sudo::Task::Run, socket))) => request::execute(socket).map(|never| match never {}),
+        Ok(Some((sudo::Task::Agent | sudo::Task::Run, socket))) => {
+            request::execute(socket).map(|never| match never {})
+        }
         Ok(Some((sudo::Task::Trace, socket))) => trace::serve(socket),
         Ok(None) => Ok(()),
         Err(error) => Err(error),

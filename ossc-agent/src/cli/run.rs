@@ -37,7 +37,7 @@ use ossc_sys::log_file::LogFile;
 use ossc_sys::privileges;
 
 pub(super) use self::helper::Helper;
-pub(super) use self::hints::{suggest_for, suggest_without_privileges};
+pub(super) use self::hints::suggest_for;
 
 /// Arguments of `ossc-agent run`.
 #[derive(Debug, Args)]

@@ -30,8 +30,8 @@ pub(crate) enum Caller {
     /// ossc's `LD_PRELOAD` library, from inside the process with the id `program`. That process is already running, and
     /// waits for its model.
     Library { program: u32 },
-    /// sudo, on behalf of an unprivileged `run` with the process id `launcher`. This process only loads the model, and
-    /// the launcher starts the program. The two communicate through the standard input and output of this process.
+    /// sudo, on behalf of the unprivileged process `launcher`. This process only loads the model, and the launcher
+    /// starts the program, if there is one. The two communicate through the standard input and output of this process.
     Sudo { launcher: u32 },
 }
 

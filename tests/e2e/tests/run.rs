@@ -35,6 +35,7 @@ mod shared_cache;
 mod sidecar;
 mod signals;
 mod sudo;
+mod sudo_targets;
 mod trace;
 mod trace_causes;
 mod trace_ready;
@@ -403,7 +404,7 @@ fn first_mistakes_get_the_command_that_works() -> anyhow::Result<()> {
         ("--from hf://org/name python 'a b.py'", "ossc-agent run --from hf://org/name python 'a b.py'"),
         ("rnu vllm serve org/name", "hint: did you mean: ossc-agent run vllm serve org/name"),
         ("-- vllm serve org/name", "ossc-agent run -- vllm serve org/name"),
-        ("--from hf://org/name", "sudo ossc-agent --from hf://org/name"),
+        ("--from hf://org/name", "ossc-agent --pid $$ --from hf://org/name"),
         ("run A=0 vllm bench", "ossc-agent run env A=0 vllm bench"),
         (
             "run HF_TOKEN=private vllm bench --api-key private",

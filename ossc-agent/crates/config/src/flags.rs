@@ -403,6 +403,13 @@ fn describe(flag: clap::Arg) -> clap::Arg {
 }
 
 impl Flags {
+    /// Whether the agent is for programs that others start: the flags have `--pid` or `--cgroup`, and no PROGRAM.
+    #[must_use]
+    pub fn is_for_targets(&self) -> bool {
+        let has_targets = !self.pids.is_empty() || !self.cgroups.is_empty();
+        has_targets && self.command.is_empty()
+    }
+
     /// The names of the options that are given, such as `--threads`. A command after `--` is named `PROGRAM`.
     #[must_use]
     pub fn given_options(&self) -> Vec<String> {

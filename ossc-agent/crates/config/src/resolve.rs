@@ -497,8 +497,8 @@ fn anonymous_warnings(
 
     if env.is_from_sudo() && lacks_key_settings && sources.iter().any(has_no_keys) {
         warnings.push(
-            "no credentials found, so requests are anonymous; hint: sudo removes variables: keep them with `sudo -E \
-             ossc-agent`, or use `ossc-agent run --sudo`"
+            "no credentials found, so requests are anonymous; hint: sudo removes variables, so pass \
+             --credentials-file, or omit sudo: `ossc-agent --pid N` and `ossc-agent run --sudo` ask for it themselves"
                 .to_owned(),
         );
     }

@@ -271,7 +271,7 @@ fn a_dash_is_the_standard_stream_of_a_log() {
 fn settings_that_sudo_has_removed_are_named() {
     let env = |sudo: &str| Environment::from([("MODEL_DIR", "/m"), (sudo, "/usr/bin/ossc-agent")]);
     let error = |sudo| crate::resolve(&Flags::default(), &env(sudo)).unwrap_err().to_string();
-    assert!(error("SUDO_COMMAND").contains("OSS_PATH") && error("SUDO_COMMAND").contains("sudo -E"));
+    assert!(error("SUDO_COMMAND").contains("OSS_PATH") && error("SUDO_COMMAND").contains("sudo removes"));
     assert!(!error("OTHER").contains("sudo"));
     let flags = || Flags {
         from: vec!["oss://models/x/".into()],
@@ -279,7 +279,7 @@ fn settings_that_sudo_has_removed_are_named() {
         ..Flags::default()
     };
     let warnings = |sudo| with_file("{}", flags(), &env(sudo)).unwrap().warnings.join("\n");
-    assert!(warnings("SUDO_COMMAND").contains("sudo -E") && !warnings("OTHER").contains("sudo"));
+    assert!(warnings("SUDO_COMMAND").contains("omit sudo") && !warnings("OTHER").contains("sudo"));
 }
 
 #[test]

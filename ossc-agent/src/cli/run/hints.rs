@@ -53,24 +53,6 @@ fn has_swapped_letters(typed: &str, name: &str) -> bool {
     })
 }
 
-/// After a load failed for lack of privileges, suggests the commands that need no privileges, or that acquire them.
-pub(in crate::cli) fn suggest_without_privileges(error: &Error, arguments: &[OsString]) {
-    if !matches!(error, Error::Gate(ossc_gate::Error::NotPrivileged)) {
-        return;
-    }
-
-    let typed_arguments = arguments.get(1..).unwrap_or_default();
-    let words = shell_words(typed_arguments);
-    // A `--` shows that the command already names a program.
-    if typed_arguments.iter().any(|word| word == "--") {
-        print_hint(format_args!("this needs no privileges: ossc-agent run {words}"));
-    } else {
-        print_hint(format_args!(
-            "as root: sudo ossc-agent {words}; without privileges: ossc-agent run {words} PROGRAM"
-        ));
-    }
-}
-
 /// What a user has typed in place of a program.
 enum Mistake {
     /// A Python file that is not executable.

@@ -56,7 +56,7 @@ pub(in crate::run) fn start(model: &mut Model, is_source_error: fn(u8) -> bool) 
 
 /// Returns the process of sudo once the files are visible. sudo may ask for a password on the terminal.
 fn start_agent(config: &Config, listing: Option<SavedListing>) -> Result<Child, Failure> {
-    let request = Request::new(config, listing)?;
+    let request = Request::new(config.run.chosen_version.as_ref(), listing)?;
     let Elevated { mut process, socket } = sudo::start(Task::Run)?;
 
     if request.send(socket).is_ok()

@@ -118,7 +118,7 @@ fn values_of_environment_files_and_short_forms_are_understood() -> anyhow::Resul
     ensure!(!site.state_dir().join("-").exists(), "the log is in a file named -");
     let sudo = site.agent().env_remove("OSS_PATH").env("SUDO_COMMAND", "/usr/bin/ossc-agent").run()?;
     sudo.expect_status(exit::USAGE)?;
-    ensure!(sudo.log_text().contains("sudo -E ossc-agent"), "{}", sudo.log_text());
+    ensure!(sudo.log_text().contains("ossc-agent --pid $$ "), "{}", sudo.log_text());
     Ok(())
 }
 

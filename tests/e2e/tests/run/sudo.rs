@@ -17,8 +17,10 @@ use oss_server::ACCESS_KEY_SECRET;
 use super::machine::{Machine, WAY_CHOSEN, expect_way, wait_for_line};
 use super::{READ_BUCKET, VLLM, expect_bucket, expect_same_state};
 
-/// `run --sudo` of a user with this rule. Only the processes of this test see the rule.
-fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> {
+pub(super) const MAY_USE_SUDO: &str = "nobody ALL=(root) NOPASSWD: ALL";
+
+/// Gives sudo this rule. Only the processes of this test see it.
+pub(super) fn set_rule(machine: &Machine, rule: &str) -> anyhow::Result<()> {
     let rules = machine.site.state_dir().join("sudoers");
     fs::write(
         &rules,
@@ -29,11 +31,17 @@ fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> 
     // The rule of an earlier case, if there was one.
     umount2("/etc/sudoers", MntFlags::MNT_DETACH).ok();
     run(Command::new("mount").arg("--bind").arg(&rules).arg("/etc/sudoers"))?;
+    Ok(())
+}
+
+/// `run --sudo` of a user with this rule.
+fn run_with_rule(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> {
+    set_rule(machine, rule)?;
     Ok(machine.run().arg("--sudo"))
 }
 
 pub(super) fn run_as_sudoer(machine: &Machine) -> anyhow::Result<AgentCommand> {
-    run_with_rule(machine, "nobody ALL=(root) NOPASSWD: ALL")
+    run_with_rule(machine, MAY_USE_SUDO)
 }
 
 #[test]

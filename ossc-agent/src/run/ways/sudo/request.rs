@@ -1,10 +1,10 @@
-//! Passes the command line, environment and file list of `run --sudo` through sudo.
+//! Passes a user's command line, environment and file list through sudo to an agent.
 //!
-//! With `ossc-agent run --sudo`, the launcher starts `ossc-agent elevate` as root. That elevated process becomes the
-//! agent. It needs the launcher's settings, including secret keys. sudo would log arguments and filter the environment,
-//! so the settings travel through a socket instead.
+//! With `run --sudo`, `--pid` or `--cgroup`, the user's process (the launcher) starts `ossc-agent elevate` as root. That
+//! elevated process becomes the agent. It needs the launcher's settings, including secret keys. sudo would log arguments
+//! and filter the environment, so the settings travel through a socket instead.
 //!
-//! The elevated process then executes the launcher's command line. The request also carries the listing, so that the
+//! The elevated process then executes the launcher's command line. The request may carry the listing, so that the
 //! agent need not ask the source again.
 
 use std::env;
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::agent;
 use crate::run::caller::Caller;
 use ossc_base::env_vars::internal::{OSSC_RUN_LISTING, OSSC_RUN_VERSION};
-use ossc_config::Config;
+use ossc_config::ChosenVersion;
 use ossc_load::{SavedListing, SourceAnswer};
 use ossc_sys::systemd;
 
@@ -36,7 +36,7 @@ const MAX_BYTES: u64 = 1 << 30;
 
 /// What the elevated process needs to become the agent.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Request {
+pub(crate) struct Request {
     arguments: Vec<OsString>,
     environment: Vec<(OsString, OsString)>,
     umask: u32,
@@ -45,7 +45,7 @@ pub(super) struct Request {
 
 impl Request {
     /// Builds the request from the arguments and the environment of this process.
-    pub(super) fn new(config: &Config, listing: Option<SavedListing>) -> io::Result<Self> {
+    pub(crate) fn new(version: Option<&ChosenVersion>, listing: Option<SavedListing>) -> io::Result<Self> {
         // Omit the `LD_` variables, because root must not load the engine's libraries. Omit systemd's variables,
         // because systemd expects messages from the program and not from the agent.
         let is_passed = |(name, _): &(OsString, OsString)| {
@@ -56,7 +56,7 @@ impl Request {
         // The agent gets the same arguments as the launcher. This variable tells it to act as the agent instead.
         let (name, role) = Caller::Sudo { launcher: std::process::id() }.variable();
         environment.push((name.into(), role.into()));
-        if let Some(version) = &config.run.chosen_version {
+        if let Some(version) = version {
             environment.push((OSSC_RUN_VERSION.into(), serde_json::to_string(version)?.into()));
         }
 
@@ -68,7 +68,7 @@ impl Request {
     }
 
     /// Sends the request, and closes the socket.
-    pub(super) fn send(&self, mut socket: UnixStream) -> io::Result<()> {
+    pub(crate) fn send(&self, mut socket: UnixStream) -> io::Result<()> {
         socket.write_all(&serde_json::to_vec(self)?)
     }
 
@@ -86,6 +86,8 @@ pub(crate) fn execute(socket: UnixStream) -> io::Result<!> {
 
     let mut command = Command::new(env::current_exe()?);
     command.args(request.arguments).env_clear().envs(request.environment);
+    // This variable would make the agent blame sudo for a missing setting.
+    command.env_remove("SUDO_COMMAND");
 
     // Keep sudo's record of the calling user. The agent makes that user the owner of the files that it adds to a model
     // hub's cache.

@@ -13,21 +13,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use tokio::task::JoinHandle;
 
 use crate::agent::RUN_VARIABLES;
 use crate::agent::dependents::{Evidence, has_joined_program, join_load};
 use crate::error::Error;
 use crate::run::abandoned_load::{ShownFiles, withdraw_abandoned_load};
+use crate::sudo::keep_running;
 use ossc_base::error_chain;
 use ossc_config::{Config, HubClient};
 use ossc_sys::command::{ChildProcess, OnParentDeath, shell_status};
 use ossc_sys::signals::Signals;
 
-/// How often to poll sudo, and the files of an agent that was killed.
+/// How often to poll the files of an agent that was killed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs the program beside the agent that `sudo` has started. Returns the status with which `run` exits.
@@ -119,7 +118,7 @@ impl Supervisor<'_> {
     fn watch(&self, mut sudo: Child) -> Agent {
         let input = sudo.stdin.take();
         // The runtime drops this task when the agent has exited.
-        tokio::spawn(keep_running(Pid::from_raw(sudo.id().cast_signed())));
+        tokio::spawn(keep_running(sudo.id()));
 
         let is_killed = Arc::clone(&self.is_agent_killed);
         let exit = tokio::task::spawn_blocking(move || {
@@ -186,20 +185,6 @@ async fn next_shutdown(signals: &mut Signals) -> Signal {
         let caught = signals.next().await;
         if caught.is_shutdown() {
             return caught.0;
-        }
-    }
-}
-
-/// Sends SIGCONT to sudo whenever it stops.
-///
-/// sudo stops along with its child. A stopped sudo would not notice that the child continues or exits.
-async fn keep_running(sudo: Pid) {
-    let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        if let Ok(WaitStatus::Stopped(..)) = waitid(Id::Pid(sudo), flags) {
-            // Although sudo runs as root, any process of the same session may send it SIGCONT (kill(2)).
-            kill(sudo, Signal::SIGCONT).ok();
         }
     }
 }

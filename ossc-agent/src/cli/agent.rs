@@ -1,0 +1,137 @@
+//! `ossc-agent` without a subcommand: gets privileges and settings, and runs the agent.
+//!
+//! With `--pid` or `--cgroup`, an ordinary user's command asks sudo, and passes the user's settings on. Settings never
+//! come from an observed process, because its user could then choose what root loads, and where.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write as _;
+use std::process::Child;
+
+use super::exit::{self, Exit};
+use super::logging;
+use super::message::{print_hint, print_message, shell_words};
+use crate::agent::{self, Error, FromLauncher, ListenFds};
+use crate::run::caller::Caller;
+use crate::run::ways::sudo::request::Request;
+use crate::sudo::{self, Elevated, Failure, Task, stand_in};
+use ossc_base::{env_vars, error_chain};
+use ossc_config::{Environment, Flags};
+use ossc_sys::command::shell_status;
+use ossc_sys::privileges::{self, Capability};
+
+/// Runs the agent. `arguments` are those of this process, for hints.
+pub(super) fn run(flags: &Flags, arguments: &[OsString]) -> Exit {
+    // An earlier agent may have left readers blocked, and systemd passes on the descriptors that belong to them. The
+    // kernel identifies each blocked reader by a descriptor number, which must still be free in this process. So take
+    // the descriptors before anything else opens a file.
+    let listen_fds = ListenFds::take();
+    let environment = Environment::from_process();
+    if let Err(source) = privileges::set_nondumpable() {
+        return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
+    }
+
+    // If sudo refuses, the agent is tried without it, and its error names the privilege that it needs.
+    if flags.is_for_targets() && needs_sudo() {
+        match start_as_root() {
+            Ok(sudo) => return stand_in_for(sudo),
+            Err(failure) => print_message(format_args!("cannot start the agent: {}", error_chain(&failure))),
+        }
+    }
+
+    let report = |error: &Error, log_on_stderr| {
+        // On Kubernetes, the driver starts the agent. The driver names a file in which it expects the agent's error.
+        if let Some(path) = environment.get_raw(env_vars::internal::OSSC_VOLUME_ERROR_FILE) {
+            // If the file cannot be written, the CSI driver reports the exit status instead.
+            File::create_new(path).and_then(|mut file| write!(file, "{}", error_chain(error))).ok();
+        }
+
+        let exit = exit::report(error, log_on_stderr);
+        suggest_commands(error, flags, arguments);
+        exit
+    };
+
+    let mut config = match ossc_engines::resolve(flags, &environment) {
+        Ok(config) => config,
+        Err(error) => return report(&error.into(), exit::NO_LOG_ON_STDERR),
+    };
+    // Remove the secrets from the environment. From here on only `config` has them, and it wipes them when dropped.
+    privileges::wipe_env_vars(&ossc_config::secret_variables_of(&config));
+
+    if let Caller::Sudo { .. } = Caller::from_environment(&environment) {
+        if let Some(cache) = &mut config.load.hub_cache {
+            cache.has_user_umask = true;
+        }
+        if let Err(source) = stand_in::receive_signals() {
+            return exit::from_system_error("receive the user's signals", source, exit::NO_LOG_ON_STDERR);
+        }
+    }
+
+    let log = match logging::start(&config.log) {
+        Ok(log) => log,
+        Err(error) => return report(&error, exit::NO_LOG_ON_STDERR),
+    };
+    let log_on_stderr = log.is_none();
+    // `agent::run` sets this flag once the model's files are visible. This caller does not need it.
+    let mut has_started = false;
+    match agent::run(&config, FromLauncher::default(), listen_fds, log, &mut has_started) {
+        Ok(outcome) => Exit::from(outcome),
+        Err(error) => report(&error, log_on_stderr),
+    }
+}
+
+/// Whether this process lacks the agent's privilege, and sudo could provide it.
+fn needs_sudo() -> bool {
+    !privileges::has(Capability::CAP_SYS_ADMIN) && sudo::can_provide(Capability::CAP_SYS_ADMIN)
+}
+
+/// Starts this command line as root, with this environment. Returns the process of sudo.
+fn start_as_root() -> Result<Child, Failure> {
+    let request = Request::new(/* version */ None, /* listing */ None)?;
+    let Elevated { process, socket } = sudo::start(Task::Agent)?;
+    request.send(socket)?;
+    Ok(process)
+}
+
+/// Waits for the agent that sudo has started, and returns its exit status.
+fn stand_in_for(sudo: Child) -> Exit {
+    privileges::wipe_env_vars(&ossc_config::secret_variables());
+
+    exit::block_on(async {
+        match stand_in::wait(sudo).await {
+            Ok(status) => Exit::from_program(shell_status(status)),
+            Err(source) => exit::from_system_error("wait for the agent", source, exit::NO_LOG_ON_STDERR),
+        }
+    })
+}
+
+/// Suggests commands that work, if this one lacks privileges or the variables that sudo has removed.
+fn suggest_commands(error: &Error, flags: &Flags, arguments: &[OsString]) {
+    let words = shell_words(arguments.get(1..).unwrap_or_default());
+    let has_program = !flags.command.is_empty();
+    let asks_sudo = if has_program {
+        format!("ossc-agent run --sudo {words}")
+    } else if flags.is_for_targets() {
+        format!("ossc-agent {words}")
+    } else {
+        format!("ossc-agent --pid $$ {words}")
+    };
+    let asks_sudo = asks_sudo.trim_end();
+
+    match error {
+        Error::Config(ossc_config::Error::MissingUnderSudo(_)) => {
+            print_hint(format_args!("without sudo, this asks for it and keeps your variables: {asks_sudo}"));
+        }
+        Error::Gate(ossc_gate::Error::NotPrivileged) if has_program => {
+            print_hint(format_args!("this needs no privileges: ossc-agent run {words}"));
+        }
+        Error::Gate(ossc_gate::Error::NotPrivileged) => {
+            // With targets, this command has already tried sudo.
+            if !flags.is_for_targets() {
+                print_hint(format_args!("this asks sudo, and keeps your variables: {asks_sudo}"));
+            }
+            print_hint(format_args!("this needs no privileges: ossc-agent run {words} PROGRAM"));
+        }
+        _ => {}
+    }
+}
