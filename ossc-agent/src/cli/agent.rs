@@ -1,12 +1,16 @@
 //! `ossc-agent` without a subcommand: gets privileges and settings, and runs the agent.
 //!
-//! With `--pid` or `--cgroup`, an ordinary user's command asks sudo, and passes the user's settings on. Settings never
-//! come from an observed process, because its user could then choose what root loads, and where.
+//! With `--pid` or `--cgroup`, an ordinary user's command asks sudo, and passes the user's settings on. If root is
+//! given no settings, it takes the service's. Settings never come from an observed process, because its user could then
+//! choose what root loads, and where.
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write as _;
-use std::process::Child;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command};
+
+use nix::unistd::geteuid;
 
 use super::exit::{self, Exit};
 use super::logging;
@@ -16,17 +20,25 @@ use crate::run::caller::Caller;
 use crate::run::ways::sudo::request::Request;
 use crate::sudo::{self, Elevated, Failure, Task, stand_in};
 use ossc_base::{env_vars, error_chain};
-use ossc_config::{Environment, Flags};
+use ossc_config::{Environment, Flags, SERVICE_ENVIRONMENT};
 use ossc_sys::command::shell_status;
 use ossc_sys::privileges::{self, Capability};
+use ossc_sys::start_state;
 
 /// Runs the agent. `arguments` are those of this process, for hints.
 pub(super) fn run(flags: &Flags, arguments: &[OsString]) -> Exit {
+    let environment = Environment::from_process();
+    if flags.is_for_targets()
+        && geteuid().is_root()
+        && let Err(error) = take_service_variables(flags, &environment)
+    {
+        return exit::report(&error, exit::NO_LOG_ON_STDERR);
+    }
+
     // An earlier agent may have left readers blocked, and systemd passes on the descriptors that belong to them. The
     // kernel identifies each blocked reader by a descriptor number, which must still be free in this process. So take
-    // the descriptors before anything else opens a file.
+    // the descriptors before anything else keeps a file open.
     let listen_fds = ListenFds::take();
-    let environment = Environment::from_process();
     if let Err(source) = privileges::set_nondumpable() {
         return exit::from_system_error("exclude memory from core dumps", source, exit::NO_LOG_ON_STDERR);
     }
@@ -78,6 +90,23 @@ pub(super) fn run(flags: &Flags, arguments: &[OsString]) -> Exit {
         Ok(outcome) => Exit::from(outcome),
         Err(error) => report(&error, log_on_stderr),
     }
+}
+
+/// Executes this command line again with the service's variables, if it lacks any. Returns if it needs none.
+///
+/// They go into the real environment, so that they also reach libraries, credential helpers and a restart.
+fn take_service_variables(flags: &Flags, environment: &Environment) -> Result<(), Error> {
+    let variables = ossc_config::service_variables(flags, environment)?;
+    if variables.is_empty() {
+        return Ok(());
+    }
+    print_message(format_args!("no model is given, so the service's settings apply ({SERVICE_ENVIRONMENT})"));
+
+    let failed = |source| ossc_sys::Error::context("start with the service's variables")(source);
+    let mut again = Command::new(std::env::current_exe().map_err(failed)?);
+    again.args(std::env::args_os().skip(1));
+    again.envs(variables.iter().map(|(name, value)| (name, value.as_str())));
+    Err(failed(start_state::restore(&mut again).exec()).into())
 }
 
 /// Whether this process lacks the agent's privilege, and sudo could provide it.

@@ -10,6 +10,7 @@ use std::path::Path;
 
 use nix::unistd::geteuid;
 use serde_json::Value;
+use zeroize::Zeroizing;
 
 use super::Error;
 use super::keys::{self, Object};
@@ -31,9 +32,14 @@ const EXAMPLE_MODEL_DIR: &str = "/srv/model";
 /// The keys that describe the machine and its network, and do not depend on a model.
 const MACHINE_KEYS: [&str; 6] = ["originProxy", "caFile", "nics", "bandwidthLimit", "stateDir", "diskCopy"];
 
-/// Reads and parses the file. The file decides where root writes files and which servers root connects to, so it is
-/// refused if another user can change it.
+/// Reads and parses the file.
 pub(super) fn read(path: &Path) -> Result<Object, Error> {
+    parse(&read_trusted(path)?).map_err(|problem| Error::Invalid { path: path.to_owned(), problem })
+}
+
+/// Reads a file of settings. It decides where root writes files and which servers root connects to, so it is refused
+/// if another user can change it.
+pub(super) fn read_trusted(path: &Path) -> Result<Zeroizing<String>, Error> {
     let fail = |source| Error::Read { path: path.to_owned(), source };
     let file = std::fs::File::open(path).map_err(fail)?;
     let metadata = file.metadata().map_err(fail)?;
@@ -54,7 +60,7 @@ pub(super) fn read(path: &Path) -> Result<Object, Error> {
 
     let invalid = |problem| Error::Invalid { path: path.to_owned(), problem };
     let text = text::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
-    parse(&text).map_err(invalid)
+    Ok(text.into_owned().into())
 }
 
 /// Parses the text of a configuration file. An empty file is valid, and has no settings.

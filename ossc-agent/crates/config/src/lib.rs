@@ -30,6 +30,7 @@ mod peers;
 mod portable;
 mod program;
 mod resolve;
+mod service;
 mod settings;
 mod source;
 pub mod source_url;
@@ -51,6 +52,7 @@ use resolve::resolve;
 pub use resolve::{
     DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve_for, resolve_json, state_dir, warmup,
 };
+pub use service::{SERVICE_ENVIRONMENT, service_variables};
 pub use settings::{
     Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DiskCopy, EvictionLimits, Log, LogFormat,
     LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,

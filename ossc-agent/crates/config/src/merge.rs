@@ -29,7 +29,7 @@ use ossc_origin::OSS;
 /// The keys of the store settings, which say how to reach and authenticate to one object store.
 ///
 /// A model may have sources in several stores. These settings must not be applied to a source in another store.
-const STORE_KEYS: [&str; 10] = [
+pub(super) const STORE_KEYS: [&str; 10] = [
     "endpoint",
     "region",
     "signatureVersion",

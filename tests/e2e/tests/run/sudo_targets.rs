@@ -1,14 +1,18 @@
 //! Tests of `ossc-agent --pid` as an ordinary user types it, with the real sudo.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, ensure};
 use e2e::agent::{AgentCommand, FILES_VISIBLE, exit};
 use e2e::eventually::eventually;
+use e2e::process::Process;
+use e2e::scratch::{run, unshare_mount_namespace};
 use e2e::user;
 use nix::sys::signal::Signal;
-use oss_server::ACCESS_KEY_SECRET;
+use oss_server::{ACCESS_KEY_ID, ACCESS_KEY_SECRET};
 
 use super::machine::Machine;
 use super::sudo::{MAY_USE_SUDO, set_rule};
@@ -18,6 +22,36 @@ fn typed_by_user(machine: &Machine, rule: &str) -> anyhow::Result<AgentCommand> 
     set_rule(machine, rule)?;
     let start = machine.site.agent().with_python().env("HOME", machine.home()).wrapped_by(user::SETPRIV);
     Ok(start.option("--pid", std::process::id().to_string()))
+}
+
+/// Gives this test an /etc of its own, in which the service has these files.
+fn set_service_files(machine: &Machine, files: &[(&str, &str)]) -> anyhow::Result<()> {
+    let mount = "mkdir etc work; mount -t overlay -o lowerdir=/etc,upperdir=etc,workdir=work overlay /etc
+        rm -rf /etc/ossc /etc/credstore /etc/oss-connector";
+    unshare_mount_namespace()?;
+    run(Command::new("sh").args(["-ec", mount]).current_dir(machine.site.disk().path()))?;
+
+    for (path, text) in files {
+        fs::create_dir_all(Path::new(path).parent().context("no folder")?)?;
+        fs::write(path, text)?;
+        fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    }
+    Ok(())
+}
+
+/// The variables of the machine's model whose names match, as the lines of a file.
+fn lines_of_variables(machine: &Machine, is_wanted: fn(&str) -> bool) -> String {
+    let folder = ("MODEL_DIR", machine.site.model_dir().display().to_string());
+    let variables = machine.site.origin().environment().into_iter().chain([folder]);
+    variables.filter(|(name, _)| is_wanted(name)).map(|(name, value)| format!("{name}={value}\n")).collect()
+}
+
+/// The user's `sudo ossc-agent --pid PID --exit-when-complete`. sudo removes all variables.
+fn typed_behind_sudo(machine: &Machine, pid: impl ToString) -> anyhow::Result<AgentCommand> {
+    set_rule(machine, MAY_USE_SUDO)?;
+    let start = machine.site.agent().with_python().wrapped_by([&user::SETPRIV[..], &["sudo"]].concat());
+    let start = start.option("--state-dir", machine.site.state_dir());
+    Ok(start.option("--pid", pid.to_string()).arg("--exit-when-complete"))
 }
 
 fn has_visible_file(machine: &Machine) -> bool {
@@ -47,7 +81,7 @@ fn the_command_asks_sudo_and_no_log_has_a_key() -> anyhow::Result<()> {
     ensure!(fs::metadata(&model_dir)?.uid() == user::ID, "the folder is not the user's");
 
     ensure!(fs::read_to_string(logs.join("log"))?.contains("OSS_PATH="), "sudo logs no variable");
-    let search = std::process::Command::new("grep").args(["-rF", ACCESS_KEY_SECRET]).arg(&logs).output()?;
+    let search = Command::new("grep").args(["-rF", ACCESS_KEY_SECRET]).arg(&logs).output()?;
     ensure!(search.status.code() == Some(1), "{search:?}");
     Ok(())
 }
@@ -95,6 +129,54 @@ fn a_user_whom_sudo_refuses_is_sent_to_run() -> anyhow::Result<()> {
     let log = ended.log_text();
     ensure!(log.contains("needs no privileges: ossc-agent run ") && !log.contains("asks sudo"), "{log}");
     Ok(())
+}
+
+#[test]
+fn behind_sudo_the_command_takes_the_services_variables_and_keys() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    let variables = lines_of_variables(&machine, |name| !name.contains("KEY"));
+    let keys = format!(r#"{{"AccessKeyId": "{ACCESS_KEY_ID}", "AccessKeySecret": "{ACCESS_KEY_SECRET}"}}"#);
+    set_service_files(&machine, &[("/etc/ossc/environment", &variables), ("/etc/credstore/ossc", &keys)])?;
+
+    typed_behind_sudo(&machine, std::process::id())?.run()?.expect_status(exit::OK)?;
+    machine.site.verify_files()
+}
+
+#[test]
+fn the_services_model_goes_into_no_other_folder_and_needs_a_trusted_file() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    set_service_files(&machine, &[("/etc/ossc/environment", &lines_of_variables(&machine, |_| true))])?;
+    let start = typed_behind_sudo(&machine, std::process::id())?;
+
+    start.clone().option("--model-dir", machine.home()).run()?.expect_status(exit::USAGE)?;
+
+    fs::set_permissions("/etc/ossc/environment", Permissions::from_mode(0o666))?;
+    let ended = start.run()?;
+    ended.expect_status(exit::USAGE)?;
+    ensure!(ended.log_text().contains("/etc/ossc/environment cannot be trusted"), "{}", ended.log_text());
+    Ok(())
+}
+
+#[test]
+fn behind_sudo_the_hint_works_and_the_observed_process_gives_no_settings() -> anyhow::Result<()> {
+    let machine = Machine::with_bucket()?;
+    set_service_files(&machine, &[])?;
+    let mut engine = user::command("sleep");
+    engine.arg("1000").envs(machine.site.origin().environment()).env("MODEL_DIR", machine.site.model_dir());
+    let engine = Process::spawn(&mut engine)?;
+
+    let start = typed_behind_sudo(&machine, engine.pid()?)?;
+    let ended = start.run()?;
+    ended.expect_status(exit::USAGE)?;
+    ensure!(!has_visible_file(&machine), "the model was loaded");
+
+    // The shell runs the hint, with the path of the program in `$0`.
+    let log = ended.log_text();
+    let hint = log.lines().find_map(|line| line.split_once("your variables: ossc-agent "));
+    let line = format!("exec \"$0\" {}", hint.context(log.clone())?.1);
+    let hinted = start.wrapped_by([&user::SETPRIV[..], &["sh", "-c", &line]].concat());
+    hinted.run()?.expect_status(exit::OK)?;
+    machine.site.verify_files()
 }
 
 #[test]
