@@ -1,8 +1,8 @@
 //! `ossc-agent` without a subcommand: gets privileges and settings, and runs the agent.
 //!
 //! With `--pid` or `--cgroup`, an ordinary user's command asks sudo, and passes the user's settings on. If root is
-//! given no settings, it takes the service's. Settings never come from an observed process, because its user could then
-//! choose what root loads, and where.
+//! given no settings, it takes the service's. With only a folder, it takes the model that is complete there. Settings
+//! never come from an observed process, because its user could then choose what root loads, and where.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -20,7 +20,8 @@ use crate::run::caller::Caller;
 use crate::run::ways::sudo::request::Request;
 use crate::sudo::{self, Elevated, Failure, Task, stand_in};
 use ossc_base::{env_vars, error_chain};
-use ossc_config::{Environment, Flags, SERVICE_ENVIRONMENT};
+use ossc_config::{Config, Environment, Flags, SERVICE_ENVIRONMENT};
+use ossc_modeldir::RecordedSource;
 use ossc_sys::command::shell_status;
 use ossc_sys::privileges::{self, Capability};
 use ossc_sys::start_state;
@@ -60,10 +61,11 @@ pub(super) fn run(flags: &Flags, arguments: &[OsString]) -> Exit {
 
         let exit = exit::report(error, log_on_stderr);
         suggest_commands(error, flags, arguments);
+        suggest_warm(error, flags, &environment);
         exit
     };
 
-    let mut config = match ossc_engines::resolve(flags, &environment) {
+    let mut config = match resolve(flags, &environment) {
         Ok(config) => config,
         Err(error) => return report(&error.into(), exit::NO_LOG_ON_STDERR),
     };
@@ -107,6 +109,38 @@ fn take_service_variables(flags: &Flags, environment: &Environment) -> Result<()
     again.args(std::env::args_os().skip(1));
     again.envs(variables.iter().map(|(name, value)| (name, value.as_str())));
     Err(failed(start_state::restore(&mut again).exec()).into())
+}
+
+/// Builds the configuration. Targets need no source if their folder has a complete model.
+fn resolve(flags: &Flags, environment: &Environment) -> Result<Config, ossc_config::Error> {
+    let resolved = ossc_engines::resolve(flags, environment);
+
+    let lacks_source = resolved.as_ref().is_err_and(ossc_config::Error::is_source_missing);
+    if lacks_source
+        && flags.is_for_targets()
+        && let Some(flags) = for_complete_model(flags, environment)
+    {
+        return ossc_engines::resolve(&flags, environment);
+    }
+    resolved
+}
+
+/// The flags that serve the complete model in the folder, without a request and without keys.
+fn for_complete_model(flags: &Flags, environment: &Environment) -> Option<Flags> {
+    let model_dir = ossc_config::model_dir(flags, environment).ok().filter(|dir| agent::is_loaded(dir))?;
+    let RecordedSource { url, endpoint } = ossc_modeldir::recorded_source(&model_dir)?;
+    // The record omits this scheme.
+    let with_scheme = |address: String| {
+        if address.is_empty() || address.contains("://") { address } else { format!("https://{address}") }
+    };
+
+    Some(Flags {
+        from: vec![url],
+        endpoint: endpoint.map(with_scheme).or(flags.endpoint.clone()),
+        credentials: Some("anonymous".to_owned()),
+        offline: true,
+        ..flags.clone()
+    })
 }
 
 /// Whether this process lacks the agent's privilege, and sudo could provide it.
@@ -162,5 +196,16 @@ fn suggest_commands(error: &Error, flags: &Flags, arguments: &[OsString]) {
             print_hint(format_args!("this needs no privileges: ossc-agent run {words} PROGRAM"));
         }
         _ => {}
+    }
+}
+
+/// Suggests `warm` for a folder whose files are not one complete model of an earlier load.
+fn suggest_warm(error: &Error, flags: &Flags, environment: &Environment) {
+    if matches!(error, Error::Config(error) if error.is_source_missing())
+        && let Ok(model_dir) = ossc_config::model_dir(flags, environment)
+        && ossc_modeldir::all_files(&model_dir).next().is_some()
+    {
+        let folder = shell_words(&[model_dir.into()]);
+        print_hint(format_args!("to only read the folder's files into memory: ossc-agent warm {folder}"));
     }
 }

@@ -91,6 +91,15 @@ impl Error {
         }
     }
 
+    /// Whether the settings name no source.
+    #[must_use]
+    pub fn is_source_missing(&self) -> bool {
+        match self {
+            Self::MissingUnderSudo(error) => error.is_source_missing(),
+            error => matches!(error, Self::Setting(SettingError::Missing { key: "from", .. })),
+        }
+    }
+
     /// Builds the error for a wrong value. A password or a signature in a URL is left out.
     pub(super) fn invalid_value(
         name: &'static str,

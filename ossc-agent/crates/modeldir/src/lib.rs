@@ -86,7 +86,10 @@ pub use dir::{all_files, state_dir};
 pub use error::Error;
 pub use hard_links::{copy_equal_files, link_equal_files};
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
-pub use loaded::{Location, compare_read_only, complete_etags, objects_loaded_from, recorded_objects};
+pub use loaded::{
+    Location, RecordedSource, compare_read_only, complete_etags, objects_loaded_from, recorded_objects,
+    recorded_source,
+};
 pub use loaded_files::{LoadedFile, loaded_files};
 pub use marker::Marker;
 pub use model_dir::check_mount;

@@ -104,6 +104,26 @@ pub fn objects_loaded_from(model_dir: &Path, locations: &[Location]) -> Result<V
     Ok(listed_records(model_dir)?.into_iter().filter_map(with_source).collect())
 }
 
+/// Where the files of a directory came from.
+#[derive(Debug)]
+pub struct RecordedSource {
+    /// See [`Location::url`].
+    pub url: String,
+    /// See [`Location::endpoint`]. Older releases did not record it.
+    pub endpoint: Option<String>,
+}
+
+/// The source of the [`recorded_objects`], if they all have the same.
+#[must_use]
+pub fn recorded_source(model_dir: &Path) -> Option<RecordedSource> {
+    let records = listed_records(model_dir).ok()?;
+    let first = &records.first()?.loaded_from;
+    let has_one_source = records.iter().all(|record| record.loaded_from == *first);
+    // No URL has a blank, but the mark of a model that another has damaged does.
+    let url = first.url.clone().filter(|url| has_one_source && !url.contains(' '))?;
+    Some(RecordedSource { url, endpoint: first.endpoint.clone() })
+}
+
 /// The ETags of the objects that were loaded completely. This includes hidden files and files of earlier versions.
 pub fn complete_etags(model_dir: &Path) -> Result<HashSet<String>> {
     let records = state_dir::read_unlocked(&ModelDir::open_existing(model_dir)?)?;

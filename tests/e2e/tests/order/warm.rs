@@ -5,15 +5,15 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, Build, exit};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, Build, exit};
 use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
-use e2e::origin::shards;
+use e2e::origin::{from_store, shards};
 use e2e::page_cache::{cached_bytes, drop_cache};
 use e2e::scratch::{FileSystem, Scratch};
 use e2e::status_client;
 use e2e::test_node::TestNode;
-use oss_server::Config;
+use oss_server::{Config, Dialect};
 
 use crate::MIB;
 
@@ -49,6 +49,50 @@ fn warming_reads_a_complete_model_into_the_page_cache() -> anyhow::Result<()> {
         ensure!(cached_bytes(file)? > 8 * MIB, "{} is not in memory", file.display());
     }
     site.verify_files()
+}
+
+/// `ossc-agent --pid N --model-dir DIR`, without any other setting.
+fn with_only_the_folder(site: &TestNode) -> AgentCommand {
+    let start = AgentCommand::new(site.state_dir()).option("--pid", std::process::id().to_string());
+    start.option("--model-dir", site.model_dir())
+}
+
+#[test]
+fn a_complete_folder_is_warmed_in_the_learned_order_without_its_source_slow() -> anyhow::Result<()> {
+    for store in [Dialect::Oss, Dialect::S3, Dialect::Azure, Dialect::HuggingFace] {
+        let site =
+            from_store(store, || TestNode::new(FileSystem::Ext4, Config::default(), shards(2, 4 * MIB)))?;
+        let files: Vec<_> = site.targets().iter().map(|target| target.path().to_owned()).collect();
+        let reader = ["sh", "-c", r#"cat $(ls -r "$MODEL_DIR"/*.bin) > /dev/null"#];
+        site.agent().command(reader).run()?.expect_event("order_learned", &[])?;
+        files.iter().try_for_each(|file| drop_cache(file))?;
+        site.origin().server().log().clear();
+
+        let agent = with_only_the_folder(&site).spawn()?;
+        agent.wait_for("learned_order_found")?;
+        agent.wait_for("warmup_completed")?;
+        agent.terminate()?.expect_status(exit::OK)?;
+
+        for file in &files {
+            ensure!(cached_bytes(file)? > 2 * MIB, "{} is not in memory", file.display());
+        }
+        ensure!(site.origin().server().log().select(|_| true).is_empty(), "{store:?} was asked");
+        site.verify_files()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_folder_without_a_whole_model_needs_its_source_or_the_warm_command() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, MIB))?;
+    site.agent().arg("--exit-when-complete").run()?.expect_status(exit::OK)?;
+    std::fs::remove_file(site.targets()[0].path())?;
+
+    let ended = with_only_the_folder(&site).run()?;
+    ended.expect_status(exit::USAGE)?;
+    let log = ended.log_text();
+    ensure!(log.contains("no model path") && log.contains("ossc-agent warm /"), "{log}");
+    Ok(())
 }
 
 #[test]
