@@ -15,6 +15,7 @@
 //!    whole process group. That signal must not reach the user's program.
 //! 3. To forget the password, if a program of the user starts next.
 
+pub(crate) mod request;
 pub(crate) mod stand_in;
 
 use std::env;
@@ -107,11 +108,19 @@ pub(crate) fn start(task: Task) -> Result<Elevated, Failure> {
     started
 }
 
-/// The command sudo, without the secrets of this process. Its log in JSON has the variables that a policy keeps.
+/// The command sudo, without the secrets of this process. Its log in JSON may have any of its variables.
 fn sudo() -> Command {
     let mut command = Command::new("sudo");
     for name in ossc_config::secret_variables().into_iter().chain([OSSC_SIGNED_URLS]) {
         command.env_remove(OsStr::from_bytes(name.to_bytes()));
+    }
+
+    // The URL of a model, a store or a proxy may have a password or a signature.
+    for (name, value) in env::vars_os() {
+        let value = value.to_string_lossy();
+        if value.contains("://") && value.contains(['@', '?']) {
+            command.env_remove(name);
+        }
     }
     command
 }

@@ -4,6 +4,8 @@
 //! given no settings, it takes the service's. With only a folder, it takes the model that is complete there. Settings
 //! never come from an observed process, because its user could then choose what root loads, and where.
 
+mod hints;
+
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::Write as _;
@@ -14,10 +16,10 @@ use nix::unistd::geteuid;
 
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::{print_hint, print_message, shell_words};
+use super::message::print_message;
 use crate::agent::{self, Error, FromLauncher, ListenFds};
 use crate::run::caller::Caller;
-use crate::run::ways::sudo::request::Request;
+use crate::sudo::request::Request;
 use crate::sudo::{self, Elevated, Failure, Task, stand_in};
 use ossc_base::{env_vars, error_chain};
 use ossc_config::{Config, Environment, Flags, SERVICE_ENVIRONMENT};
@@ -60,8 +62,8 @@ pub(super) fn run(flags: &Flags, arguments: &[OsString]) -> Exit {
         }
 
         let exit = exit::report(error, log_on_stderr);
-        suggest_commands(error, flags, arguments);
-        suggest_warm(error, flags, &environment);
+        hints::suggest_commands(error, flags, arguments);
+        hints::suggest_warm(error, flags, &environment);
         exit
     };
 
@@ -126,6 +128,8 @@ fn resolve(flags: &Flags, environment: &Environment) -> Result<Config, ossc_conf
 }
 
 /// The flags that serve the complete model in the folder, without a request and without keys.
+///
+/// The folder's owner may have written its records. So root must never contact the source that they name.
 fn for_complete_model(flags: &Flags, environment: &Environment) -> Option<Flags> {
     let model_dir = ossc_config::model_dir(flags, environment).ok().filter(|dir| agent::is_loaded(dir))?;
     let RecordedSource { url, endpoint } = ossc_modeldir::recorded_source(&model_dir)?;
@@ -166,46 +170,4 @@ fn stand_in_for(sudo: Child) -> Exit {
             Err(source) => exit::from_system_error("wait for the agent", source, exit::NO_LOG_ON_STDERR),
         }
     })
-}
-
-/// Suggests commands that work, if this one lacks privileges or the variables that sudo has removed.
-fn suggest_commands(error: &Error, flags: &Flags, arguments: &[OsString]) {
-    let words = shell_words(arguments.get(1..).unwrap_or_default());
-    let has_program = !flags.command.is_empty();
-    let asks_sudo = if has_program {
-        format!("ossc-agent run --sudo {words}")
-    } else if flags.is_for_targets() {
-        format!("ossc-agent {words}")
-    } else {
-        format!("ossc-agent --pid $$ {words}")
-    };
-    let asks_sudo = asks_sudo.trim_end();
-
-    match error {
-        Error::Config(ossc_config::Error::MissingUnderSudo(_)) => {
-            print_hint(format_args!("without sudo, this asks for it and keeps your variables: {asks_sudo}"));
-        }
-        Error::Gate(ossc_gate::Error::NotPrivileged) if has_program => {
-            print_hint(format_args!("this needs no privileges: ossc-agent run {words}"));
-        }
-        Error::Gate(ossc_gate::Error::NotPrivileged) => {
-            // With targets, this command has already tried sudo.
-            if !flags.is_for_targets() {
-                print_hint(format_args!("this asks sudo, and keeps your variables: {asks_sudo}"));
-            }
-            print_hint(format_args!("this needs no privileges: ossc-agent run {words} PROGRAM"));
-        }
-        _ => {}
-    }
-}
-
-/// Suggests `warm` for a folder whose files are not one complete model of an earlier load.
-fn suggest_warm(error: &Error, flags: &Flags, environment: &Environment) {
-    if matches!(error, Error::Config(error) if error.is_source_missing())
-        && let Ok(model_dir) = ossc_config::model_dir(flags, environment)
-        && ossc_modeldir::all_files(&model_dir).next().is_some()
-    {
-        let folder = shell_words(&[model_dir.into()]);
-        print_hint(format_args!("to only read the folder's files into memory: ossc-agent warm {folder}"));
-    }
 }

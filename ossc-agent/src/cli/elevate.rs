@@ -2,8 +2,7 @@
 
 use super::exit::{self, Exit};
 use super::trace;
-use crate::run::ways::sudo::request;
-use crate::sudo;
+use crate::sudo::{self, request};
 
 /// Runs the subcommand.
 pub(super) fn run() -> Exit {

@@ -46,7 +46,7 @@ impl Caller {
     }
 
     /// Returns the name and the value of the environment variable that [`Self::from_environment`] reads.
-    pub(super) fn variable(self) -> (&'static str, String) {
+    pub(crate) fn variable(self) -> (&'static str, String) {
         let role = match self {
             Self::User => String::new(),
             Self::Library { program } => format!("attached:{program}"),

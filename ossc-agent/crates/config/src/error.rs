@@ -43,7 +43,7 @@ pub enum Error {
     )]
     NoScheme { name: String },
     /// A setting is missing in a process under sudo. The likely cause is that sudo removed its environment variable.
-    #[error("{0}; hint: a variable of your shell does not count, because sudo removes it")]
+    #[error("{0}; hint: sudo removes the variables of your shell, so use the option")]
     MissingUnderSudo(Box<Self>),
     /// A setting is missing, and the configuration file has a key that may be a misspelling of it.
     #[error("the configuration file has the unknown key '{key}', and {missing}")]

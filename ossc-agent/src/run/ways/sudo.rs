@@ -1,25 +1,24 @@
 //! Implements `run --sudo`, which starts the agent as root and the user's program without privileges.
 //!
 //! The agent needs privileges to hold the program's reads in the kernel. So the launcher starts `ossc-agent` through
-//! sudo ([`crate::sudo`]), and sends it the settings (module `request`).
+//! sudo ([`crate::sudo`]), and sends it the settings ([`Request`]).
 //!
 //! The agent prints a line when the model's files are visible, and the launcher then starts the program. The agent
 //! exits when its standard input closes, so it does not outlive a launcher that is killed.
 
-pub(crate) mod request;
 mod supervisor;
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout};
 
-use self::request::Request;
 use super::attempt::Attempt;
 use crate::agent::{Outcome, READY_LINE};
 use crate::error::Error;
 use crate::run::model::Model;
 use crate::run::oom_watcher;
 use crate::run::reasons::NoAgent;
+use crate::sudo::request::Request;
 use crate::sudo::{self, Elevated, Failure, Task};
 use ossc_base::error_chain;
 use ossc_config::Config;

@@ -70,6 +70,7 @@ fn the_command_asks_sudo_and_no_log_has_a_key() -> anyhow::Result<()> {
     );
     let model_dir = machine.home().join("model");
     let start = typed_by_user(&machine, &rule)?.env("MODEL_DIR", &model_dir).option("--audit-path", "-");
+    let start = start.env("OSS_MIRROR", format!("https://user:{ACCESS_KEY_SECRET}@mirror.example"));
 
     let ended = start.arg("--exit-when-complete").run()?;
     ended.expect_status(exit::OK)?;
