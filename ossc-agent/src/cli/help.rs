@@ -78,7 +78,7 @@ const GROUPS: [Group; 8] = [
 const EXAMPLES: &str = "\
 Examples:
   ossc-agent run vllm serve Qwen/Qwen3-8B
-  sudo ossc-agent --from URL --model-dir DIR --pid N   # or --cgroup PATH";
+  ossc-agent --from URL --model-dir DIR --pid N   # or --cgroup PATH; asks sudo";
 const USAGE: &str = "\
 ossc-agent run [OPTIONS] PROGRAM [ARGS]...
        ossc-agent [OPTIONS] [-- PROGRAM [ARGS]...]

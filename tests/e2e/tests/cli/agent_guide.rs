@@ -1,7 +1,8 @@
 //! Runs the examples for `--pid`, `--cgroup` and the service, as they are printed.
 //!
-//! The test's machine has two NICs, and its own /etc, /var, /run, /srv and cgroups. sudo is the real one. Scripts stand for the
-//! engine and for systemctl; `cargo xtask dist --try` runs the service with the real systemd.
+//! The test's machine has two NICs, and its own /etc, /var, /run, /srv and cgroups. An ordinary user types the
+//! commands, and sudo is the real one. Scripts stand for the engine and for systemctl;
+//! `cargo xtask dist --try` runs the service with the real systemd.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -15,6 +16,7 @@ use e2e::eventually::eventually;
 use e2e::process::Process;
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::test_node::TestNode;
+use e2e::user;
 use oss_server::{Fault, Operation, Rule};
 use test_network::links::Links;
 
@@ -26,13 +28,15 @@ const READMES: [&str; 2] =
     [include_str!("../../../../README.md"), include_str!("../../../../README.zh-CN.md")];
 const UNIT: &str = include_str!("../../../../packaging/ossc-agent.service");
 const MODEL_DIR: &str = "/srv/qwen3";
-/// Reads the files of its model from the last to the first, as an ordinary user.
+/// Reads the files of its model from the last to the first.
 const ENGINE: &str = r#"#!/bin/sh -e
 echo reading
-setpriv --reuid=65534 --regid=65534 --clear-groups cat $(ls -r "$2"/*) > /dev/null
+cat $(ls -r "$2"/*) > /dev/null
 "#;
-/// Makes sudo ignore `-E`, as that of Ubuntu 25.10 and newer does.
-const SUDO_WITHOUT_E: &str = r#"sudo() { test "$1" != -E || shift; command sudo "$@"; }"#;
+/// Lets the user run all commands as root, but pass no variable on, as the sudo of Ubuntu 25.10 and newer ignores `-E`.
+const SUDOERS: &str = "Defaults env_reset, use_pty, !fqdn, !syslog, secure_path=/usr/local/bin:/usr/bin:/bin
+nobody ALL=(root) NOPASSWD:NOSETENV: ALL
+";
 /// Starts and stops the command of the packaged unit, with only the variables of its file.
 const SYSTEMCTL: &str = r#"#!/bin/sh -e
 case "$*" in
@@ -94,15 +98,20 @@ impl Machine {
             fs::write(disk.path().join("bin").join(name), script)?;
             fs::set_permissions(disk.path().join("bin").join(name), fs::Permissions::from_mode(0o755))?;
         }
-        std::os::unix::fs::symlink(Build::UnderTest.binary()?, disk.path().join("bin/ossc-agent"))?;
+        fs::write(disk.path().join("etc/sudoers"), SUDOERS)?;
+        fs::set_permissions(disk.path().join("etc/sudoers"), fs::Permissions::from_mode(0o440))?;
         let config = GUIDE.split("```json\n").nth(1).and_then(|rest| rest.split("```").next());
         fs::create_dir(disk.path().join("etc/oss-connector"))?;
         fs::write(disk.path().join("etc/oss-connector/config.json"), config.context("no config.json")?)?;
         // Only the processes of this test see these mounts.
         let mounts = "mount --bind bin /usr/local/bin; mount --bind srv /srv
+            touch bin/ossc-agent; mount --bind \"$0\" /usr/local/bin/ossc-agent
             mount -t overlay -o lowerdir=/etc,upperdir=etc,workdir=work overlay /etc
             for folder in /run /var/log /var/lib; do mount -t tmpfs -o mode=755 none $folder; done";
-        run(Command::new("sh").args(["-ec", mounts]).current_dir(disk.path()))?;
+        run(Command::new("sh")
+            .args(["-ec", mounts])
+            .arg(Build::UnderTest.binary()?)
+            .current_dir(disk.path()))?;
         Ok(Self { cgroup: Cgroup::new()?, disk, site, links })
     }
 
@@ -118,17 +127,16 @@ impl Machine {
         script.replace("eth0,eth1", &self.links.names())
     }
 
-    /// Runs commands in a shell for which the test's cgroup is the whole tree, and returns their output. `meanwhile` gets it, too.
+    /// Runs commands in a user's shell for which the test's cgroup is the whole tree, and returns their output. `meanwhile` gets it, too.
     fn shell(
         &self,
         script: &str,
         meanwhile: impl FnOnce(&EventLog) -> anyhow::Result<()>,
     ) -> anyhow::Result<String> {
-        let enter =
-            r#"echo $$ > "$0/cgroup.procs"; mount --bind "$0" /sys/fs/cgroup; exec bash -ec "$1" 2>&1"#;
+        let enter = r#"echo $$ > "$0/cgroup.procs"; mount --bind "$0" /sys/fs/cgroup; exec "$@" 2>&1"#;
         let mut shell = Command::new("unshare");
         shell.args(["--mount", "sh", "-ec", enter]).arg(&self.cgroup.0);
-        shell.arg(format!("{SUDO_WITHOUT_E}\n{}", self.filled_in(script)));
+        shell.args(user::SETPRIV).args(["bash", "-ec", &self.filled_in(script)]);
         shell.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").current_dir(self.disk.path());
         let mut shell = Process::spawn(shell.stdin(Stdio::null()).stdout(Stdio::piped()))?;
         let output = EventLog::read_from(shell.child().stdout.take().context("no output")?);
@@ -195,13 +203,37 @@ fn the_service_takes_the_connectors_file_writes_both_logs_and_uses_its_order_slo
 }
 
 #[test]
+fn the_examples_without_variables_take_the_services_model_and_then_the_folders_slow() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let machine = Machine::new()?;
+        let until_complete = |text| -> anyhow::Result<String> {
+            Ok(blocks(GUIDE, &[text])?.replace("4711", "$$ --exit-when-complete"))
+        };
+        let service = blocks(GUIDE, &["export", "systemctl enable"])?;
+        let (settings, _) = service.split_once("sudo systemctl").context("no systemctl")?;
+        machine.shell(settings, |_| Ok(()))?;
+
+        machine.shell(&until_complete("sudo ossc-agent --pid 4711")?, |_| Ok(()))?;
+        let origin = machine.site.origin();
+        for (file, target) in origin.files().iter().zip(origin.targets(MODEL_DIR.as_ref())) {
+            target.verify_file(file.size)?;
+        }
+
+        origin.server().log().clear();
+        machine.shell(&until_complete("--pid 4711 --model-dir")?, |_| Ok(()))?;
+        ensure!(origin.server().log().select(|_| true).is_empty(), "the store was asked");
+        Ok(())
+    })
+}
+
+#[test]
 fn the_commands_of_the_readmes_start_the_service_slow() -> anyhow::Result<()> {
     run_in_own_thread(|| {
         let machine = Machine::new()?;
         for readme in READMES {
-            // The line with --pid is the alternative to the service.
+            // The lines that start an agent are the alternatives to the service.
             let block = blocks(readme, &["systemctl enable"])?;
-            let lines = Vec::from_iter(block.lines().filter(|line| !line.contains("--pid")));
+            let lines = Vec::from_iter(block.lines().filter(|line| !line.starts_with("ossc-agent ")));
             machine.load(&format!("{}\nsudo systemctl stop ossc-agent", lines.join("\n")))?;
         }
         Ok(())
@@ -209,19 +241,23 @@ fn the_commands_of_the_readmes_start_the_service_slow() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_line_of_the_readmes_with_a_pid_loads_the_model_slow() -> anyhow::Result<()> {
+fn the_lines_of_the_readmes_with_a_pid_and_a_cgroup_load_the_model_slow() -> anyhow::Result<()> {
     run_in_own_thread(|| {
         let machine = Machine::new()?;
         for readme in READMES {
-            let block = blocks(readme, &["--pid 4711"])?.replace("4711", "$$ --exit-when-complete");
-            let lines = block.lines().filter(|line| line.starts_with("export ") || line.contains("--pid"));
+            let block = blocks(readme, &["--pid 4711"])?.replace("4711", "$$");
+            ensure!(!block.contains("| sudo"), "a pipe leads into sudo:\n{block}");
+            let exports = Vec::from_iter(block.lines().filter(|line| line.starts_with("export "))).join("\n");
 
-            fs::remove_dir_all(MODEL_DIR).ok();
-            machine.shell(&Vec::from_iter(lines).join("\n"), |_| Ok(()))?;
+            for command in ["ossc-agent --pid ", "ossc-agent --cgroup "] {
+                let line = block.lines().find(|line| line.starts_with(command)).context(command)?;
+                fs::remove_dir_all(MODEL_DIR).ok();
+                machine.shell(&format!("{exports}\n{line} --exit-when-complete"), |_| Ok(()))?;
 
-            let origin = machine.site.origin();
-            for (file, target) in origin.files().iter().zip(origin.targets(MODEL_DIR.as_ref())) {
-                target.verify_file(file.size)?;
+                let origin = machine.site.origin();
+                for (file, target) in origin.files().iter().zip(origin.targets(MODEL_DIR.as_ref())) {
+                    target.verify_file(file.size)?;
+                }
             }
         }
         Ok(())
