@@ -95,8 +95,19 @@ impl Error {
     #[must_use]
     pub fn is_source_missing(&self) -> bool {
         match self {
-            Self::MissingUnderSudo(error) => error.is_source_missing(),
+            Self::MissingUnderSudo(error) | Self::MissingBesideKey { missing: error, .. } => {
+                error.is_source_missing()
+            }
             error => matches!(error, Self::Setting(SettingError::Missing { key: "from", .. })),
+        }
+    }
+
+    /// Whether sudo may have removed the variable of a missing setting.
+    #[must_use]
+    pub fn is_missing_under_sudo(&self) -> bool {
+        match self {
+            Self::MissingBesideKey { missing, .. } => missing.is_missing_under_sudo(),
+            error => matches!(error, Self::MissingUnderSudo(_)),
         }
     }
 

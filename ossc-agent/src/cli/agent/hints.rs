@@ -20,7 +20,7 @@ pub(super) fn suggest_commands(error: &Error, flags: &Flags, arguments: &[OsStri
     let asks_sudo = asks_sudo.trim_end();
 
     match error {
-        Error::Config(ossc_config::Error::MissingUnderSudo(_)) => {
+        Error::Config(error) if error.is_missing_under_sudo() => {
             print_hint(format_args!("without sudo, this asks for it and keeps your variables: {asks_sudo}"));
         }
         Error::Gate(ossc_gate::Error::NotPrivileged) if has_program => {

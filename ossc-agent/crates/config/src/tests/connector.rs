@@ -131,6 +131,14 @@ fn a_missing_setting_names_the_key_that_may_be_its_misspelling() {
 }
 
 #[test]
+fn an_unknown_key_does_not_hide_that_sudo_may_have_removed_the_source() {
+    let env = Environment::from([("MODEL_DIR", "/m"), ("SUDO_COMMAND", "/usr/bin/ossc-agent")]);
+    let error = with_file(r#"{"note": 1}"#, Flags::default(), &env).unwrap_err();
+
+    assert!(error.is_source_missing() && error.is_missing_under_sudo(), "{error}");
+}
+
+#[test]
 fn ineffective_connector_settings_cause_warnings() {
     let env = Environment::from(base_env());
     for (json, word) in [
