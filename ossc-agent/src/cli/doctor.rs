@@ -59,7 +59,8 @@ impl Doctor {
     /// Runs the checks with the settings and the sandbox of a systemd unit, and prints their report.
     fn run_as(&self, unit: &str) -> Exit {
         let json = if self.json { "--json " } else { "" };
-        match run_as(unit, &format!("{json}--measure={}", self.measure)) {
+        let offline = if self.flags.offline { "--offline " } else { "" };
+        match run_as(unit, &format!("{json}{offline}--measure={}", self.measure)) {
             Ok((text, passed)) => print(&text, passed),
             Err(source) => {
                 exit::from_system_error("run the checks as this unit", source, exit::NO_LOG_ON_STDERR)

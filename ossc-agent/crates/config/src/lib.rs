@@ -50,7 +50,8 @@ pub use program::{CommandReading, LocalCopy, NamedModel, NoModel, Nodes, PATH_MA
 #[cfg(test)]
 use resolve::resolve;
 pub use resolve::{
-    DEFAULT_STATE_DIR, log, model_dir, peers_without_model, resolve_for, resolve_json, state_dir, warmup,
+    DEFAULT_STATE_DIR, PeersOnly, log, model_dir, peers_without_model, resolve_for, resolve_json, state_dir,
+    warmup,
 };
 pub use service::{SERVICE_ENVIRONMENT, service_variables};
 pub use settings::{

@@ -560,6 +560,15 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
     if no_warm { None } else { Some(log(flags)) }
 }
 
+/// Settings that name peers, but no model.
+#[derive(Debug)]
+pub struct PeersOnly {
+    /// How to reach the peers.
+    pub peers: ossc_peer::PeerConfig,
+    /// Whether the user has forbidden all requests.
+    pub offline: bool,
+}
+
 /// Returns the settings for peers (other nodes), if `ossc-agent doctor` is to check nothing but the peers.
 ///
 /// This is the case if a flag or a variable names peers, and no setting names a model. Otherwise the result is `None`.
@@ -567,7 +576,7 @@ pub fn warmup(flags: &Flags, env: &Environment) -> Option<Log> {
 /// # Errors
 /// If a setting is invalid, or if the configuration file is missing or invalid. Without the file, it is unknown whether
 /// the file names a model.
-pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<ossc_peer::PeerConfig>, Error> {
+pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<PeersOnly>, Error> {
     if flags.peers.seeds.is_empty() && env.get(env_vars::OSSC_PEERS).is_none() {
         return Ok(None);
     }
@@ -587,11 +596,12 @@ pub fn peers_without_model(flags: &Flags, env: &Environment) -> Result<Option<os
     };
 
     let settings = merge(flags, &env, CommandReading::without_program(&env), file, &path)?.settings;
-    if settings.from.is_empty() {
-        peers::resolve(&settings.peers, &env, &[], None).map(Some)
-    } else {
-        Ok(None)
+    if !settings.from.is_empty() {
+        return Ok(None);
     }
+
+    let peers = peers::resolve(&settings.peers, &env, &[], None)?;
+    Ok(Some(PeersOnly { peers, offline: settings.offline }))
 }
 
 /// Resolves only the state directory, for commands that need no model.

@@ -3,7 +3,8 @@
 //! For each item, the doctor reports whether the item is in order, what was found, and what to do. `cli` calls
 //! [`run_checks`] with the configuration of the load, and prints the [`Report`].
 //!
-//! A check is skipped if it needs a result that an earlier check could not get.
+//! A check is skipped if it needs a result that an earlier check could not get. Offline, so is each check that
+//! would send a request.
 //!
 //! The checks leave nothing behind: scratch files are unnamed, eBPF test programs are detached again, and downloaded
 //! bytes are discarded. They change only one thing. An earlier load may have left a [kernel lock](ossc_bpf::lock). The
@@ -25,7 +26,7 @@ use std::time::Duration;
 use self::origin::OriginReport;
 pub use self::report::{Check, Report, Verdict};
 use ossc_base::{Object, error_chain, total_size};
-use ossc_config::Config;
+use ossc_config::{Config, PeersOnly};
 
 /// Checks this machine, the model directory, and the connections to the buckets or hubs that `config` names.
 ///
@@ -60,16 +61,21 @@ pub async fn run_checks(config: Result<&Config, &dyn std::error::Error>, measure
     }
     report.add("memory", memory::checks(objects.as_deref()));
     report.add("network", network);
-    if let Some(peers) = config.and_then(|config| config.peers.as_ref()) {
+    if let Some(config) = config
+        && let Some(peers) = &config.peers
+        && !config.offline
+    {
         report.add("peers", peers::checks(peers).await);
     }
     report
 }
 
 /// Checks only whether the peers answer and accept this node. This needs neither a model nor privileges.
-pub async fn check_peers(peers: &ossc_peer::PeerConfig) -> Report {
+pub async fn check_peers(settings: &PeersOnly) -> Report {
+    let checks = if settings.offline { vec![Check::offline()] } else { peers::checks(&settings.peers).await };
+
     let mut report = Report::default();
-    report.add("peers", peers::checks(peers).await);
+    report.add("peers", checks);
     report
 }
 
@@ -102,6 +108,10 @@ fn check_storage(
 
 /// Checks the connection to each store of the model. Measures the throughput of the first store only.
 async fn check_origin(config: &Config, measure_time: Duration) -> OriginReport {
+    if config.offline {
+        return OriginReport { checks: vec![Check::offline()], ..OriginReport::default() };
+    }
+
     let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
     let mut report = check_source(config, first, measure_time).await;
 

@@ -63,6 +63,11 @@ impl Check {
         Self { verdict: Verdict::Fail, ..Self::warn(name, seen, advice) }
     }
 
+    /// Stands for the checks that would send a request.
+    pub(super) fn offline() -> Self {
+        Self::ok("offline", "no source and no peer was asked")
+    }
+
     pub(super) fn only_in_json(self) -> Self {
         Self { is_only_in_json: true, ..self }
     }

@@ -68,6 +68,10 @@ fn copy_of(settings: &str, arguments: &str, output: &str) -> Option<String> {
     let command = commands.next_back().filter(|command| !command.is_empty())?;
     let (program, flags) = command.split_once(' ').unwrap_or((command, ""));
 
+    // The doctor refuses a repeated flag, such as an `--offline` that the unit has too.
+    let is_new = |argument: &&str| !flags.split_whitespace().any(|flag| flag == *argument);
+    let arguments = arguments.split(' ').filter(is_new).collect::<Vec<_>>().join(" ");
+
     // Append settings that override the unit's own. The copy runs once, writes its report to `output`, and is forgotten
     // by systemd even if it fails (`CollectMode`). The empty `ExecStart=` cancels the original command.
     Some(format!(
@@ -92,6 +96,12 @@ mod tests {
         for none in ["", "[Service]\n", "ExecStart=/bin/true\nExecStart=\n"] {
             assert_eq!(copy_of(none, "", ""), None, "{none}");
         }
+    }
+
+    #[test]
+    fn a_flag_of_the_unit_is_not_repeated() {
+        let copy = copy_of("ExecStart=/a --offline\n", "--offline --measure=0", "/run/o").unwrap();
+        assert!(copy.ends_with("ExecStart=/a doctor --measure=0 --offline\n"), "{copy}");
     }
 
     #[test]

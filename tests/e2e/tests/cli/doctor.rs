@@ -3,6 +3,7 @@
 //! `e2e::doctor` has the problems, and tests each alone on a new test node. `cargo xtask vm` also runs the doctor on
 //! other kernels, and under lockdown.
 
+use std::net::TcpListener;
 use std::process::Command;
 
 use anyhow::ensure;
@@ -83,6 +84,33 @@ fn doctor_passes_a_working_machine_and_changes_nothing() -> anyhow::Result<()> {
     ensure!(site.model_dir().read_dir()?.next().is_none(), "the model directory is no longer empty");
     let text = String::from_utf8(doctor::command(&site, &["--measure=0"])?.output()?.stdout)?;
     ensure!(text.starts_with("kernel\n  ok ") && text.contains(" 0 failed"), "{text}");
+    Ok(())
+}
+
+#[test]
+fn doctor_opens_no_connection_offline() -> anyhow::Result<()> {
+    let site = from_store(Dialect::HuggingFace, || {
+        TestNode::new(FileSystem::Ext4, Config::default(), shards(1, MIB))
+    })?;
+    let peer = TcpListener::bind("127.0.0.1:0")?;
+    peer.set_nonblocking(true)?;
+    let seed = peer.local_addr()?.to_string();
+
+    let with_peer = || doctor::command(&site, &["--json", "--peers", &seed, "--insecure-peers"]);
+    let expect_offline = |command: &mut Command| {
+        DoctorReport::from_command(command)?.expect_finding(("offline", "ok", "no source and no peer"))
+    };
+    expect_offline(with_peer()?.arg("--offline"))?;
+    expect_offline(with_peer()?.env("OSSC_OFFLINE", "1"))?;
+    expect_offline(with_peer()?.env("HF_HUB_OFFLINE", "1"))?;
+    expect_offline(with_peer()?.env_clear().env("OSSC_OFFLINE", "1"))?;
+
+    let log = site.origin().server().log();
+    ensure!(log.connections() == 0, "the hub was asked");
+    ensure!(peer.accept().is_err(), "the peer was asked");
+
+    DoctorReport::run(&site, &[])?.expect_finding(("list", "ok", "object"))?;
+    ensure!(log.connections() > 0, "the hub counts no connections");
     Ok(())
 }
 
