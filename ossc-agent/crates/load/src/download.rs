@@ -8,6 +8,7 @@
 //! that they need first, and may end the download. The *monitor* reports the progress to the operator.
 
 mod early_copy;
+mod forecast;
 mod observer;
 mod publisher;
 mod result;
@@ -19,6 +20,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::pin::pin;
 
+pub use self::forecast::Forecast;
 pub use self::observer::{DownloadMonitor, DownloadObserver};
 pub use self::result::Download;
 use self::running::RunningDownload;
@@ -33,7 +35,8 @@ use crate::start::start;
 pub use crate::target::Target;
 use crate::trace::LoadTrace;
 use crate::version::Purpose;
-use ossc_modeldir::Error::NoSpace;
+use ossc_modeldir::Error::{Busy, NoSpace};
+use ossc_origin::Observers;
 use ossc_spec::LoadSpec;
 
 /// How many times a download restarts because a load on another node has replaced its files in a shared directory.
@@ -172,6 +175,22 @@ pub async fn download_from<O: DownloadObserver>(
             None => return Ok(Download::default()),
         }
     }
+}
+
+/// Tells what [`download`] would do, and writes nothing.
+///
+/// # Errors
+/// If the download is certain to fail.
+pub async fn forecast<O: DownloadObserver>(spec: &LoadSpec, target: Target) -> Result<Forecast> {
+    let plan = plan_from(None, spec, target.purpose(), Place::Download(target), Observers::default()).await?;
+    let forecast = plan.forecast(0).await?;
+
+    // A download waits for another download, but not for an agent.
+    let model_dir = plan.destination.model_dir();
+    if forecast.missing_bytes.is_some() && O::is_served(model_dir).await {
+        return Err(Busy { path: model_dir.to_owned(), pid: None }.into());
+    }
+    Ok(forecast)
 }
 
 /// Lets the observer inspect the plan and remove objects from it. The removed objects then count as excluded.

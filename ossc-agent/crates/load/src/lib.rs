@@ -56,7 +56,7 @@ pub use self::error::Error;
 pub use self::handle::{Load, LoadEvent};
 pub use self::layout::{count_unverified, unverified_note};
 pub use self::listing::Listing;
-pub use self::local_files::use_local_files;
+pub use self::local_files::{check_local_files, use_local_files};
 pub use self::memory_load::may_need_library;
 pub use self::pending_files::{IdleTimeouts, PendingFiles};
 pub use self::placement::Placement;

@@ -4,11 +4,13 @@
 //! another program. So this module checks only that files with the expected names exist.
 
 use std::collections::HashSet;
+use std::path::Path;
 
 use crate::destination::Destination;
 use crate::error::{Error, Result};
 use crate::other_users::is_unfinished;
 use crate::recorded;
+use ossc_base::Object;
 use ossc_formats::series_of;
 use ossc_modeldir::{NewFiles, roll_back_update};
 use ossc_spec::LoadSpec;
@@ -28,19 +30,39 @@ pub fn use_local_files(spec: &LoadSpec) -> Result<()> {
         return Ok(());
     };
 
-    let Some(objects) = recorded::local_objects(spec, model_dir) else {
-        let error = Error::NothingRecorded { model_dir: model_dir.clone() };
-        return Err(recorded::explain_other_endpoint(spec, model_dir, error));
-    };
-
+    let objects = local_objects(spec, model_dir)?;
     match roll_back_update(model_dir, spec.key_prefix(), NewFiles::Keep) {
         // There was nothing to roll back.
-        Ok(false) => {}
+        Ok(false) => check_present(model_dir, &objects),
         // Skip the check if the previous version was restored, or if the rollback failed. A rollback fails if
         // the state directory belongs to another user or to a running update.
-        Ok(true) | Err(_) => return Ok(()),
+        Ok(true) | Err(_) => Ok(()),
     }
+}
 
+/// Fails if [`use_local_files`] would, and writes nothing.
+///
+/// # Errors
+/// As for that function.
+pub fn check_local_files(spec: &LoadSpec) -> Result<()> {
+    let destination = Destination::of(spec);
+    let Destination::Directory(model_dir) = &destination else { return Ok(()) };
+
+    let objects = local_objects(spec, model_dir)?;
+    if destination.version_before_abandoned_update(spec).is_some() {
+        return Ok(());
+    }
+    check_present(model_dir, &objects)
+}
+
+fn local_objects(spec: &LoadSpec, model_dir: &Path) -> Result<Vec<Object>> {
+    recorded::local_objects(spec, model_dir).ok_or_else(|| {
+        let error = Error::NothingRecorded { model_dir: model_dir.to_owned() };
+        recorded::explain_other_endpoint(spec, model_dir, error)
+    })
+}
+
+fn check_present(model_dir: &Path, objects: &[Object]) -> Result<()> {
     // Check only that the files exist, because a copy of the directory has other inodes, and a user may have edited
     // a file.
     let (present, missing): (Vec<_>, Vec<_>) =
@@ -58,7 +80,7 @@ pub fn use_local_files(spec: &LoadSpec) -> Result<()> {
         name: name.clone(),
         missing: missing.len(),
         files: objects.len(),
-        model_dir: model_dir.clone(),
+        model_dir: model_dir.to_owned(),
     };
     let is_unusable = is_in_begun_series(name) || present.is_empty() || is_unfinished(model_dir);
     if is_unusable {

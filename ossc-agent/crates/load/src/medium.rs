@@ -15,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::recorded::missing_files;
 use crate::setback::Setback;
 use ossc_base::Object;
+use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{INCOMING_DIR, ModelFiles, STATE_DIR};
 use ossc_spec::{CopyRule, LoadSpec, MemoryUse};
 use ossc_sys::file::FreeSpace;
@@ -238,6 +239,16 @@ impl MemoryFacts {
 
         let fits_in_memory = missing <= usable.min(self.program_limit);
         Ok(Medium::Disk { suggests_memory: fits_in_memory })
+    }
+
+    /// Fails unless the missing files fit into the model directory, which is at `path`.
+    pub(crate) fn check_room(self, path: &Path) -> Result<()> {
+        if self.has_room() {
+            return Ok(());
+        }
+
+        let path = path.to_owned();
+        Err(NoSpace { path, need: self.needed, have: self.free_space, is_minimum: false }.into())
     }
 
     /// Whether the missing files fit into the model directory.

@@ -75,7 +75,7 @@ pub fn is_writable(model_dir: &Path) -> bool {
 ///
 /// That is the case while an unfinished load is running. It is also the case if the directory is locked by a process
 /// that has no socket in the state directory, and so cannot be queried.
-fn is_occupied(model_dir: &Path) -> bool {
+pub(super) fn is_occupied(model_dir: &Path) -> bool {
     let state = model_dir.join(STATE_DIR);
     let is_loading = is_unfinished(model_dir) && UsageLock::is_held(model_dir);
     let has_socket = || {

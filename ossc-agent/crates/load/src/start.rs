@@ -189,7 +189,7 @@ async fn unpack<'a>(plan: Plan<'a>, monitor: &mut dyn UnpackMonitor) -> Result<P
 /// Chooses whether the files go to the disk or into memory.
 ///
 /// Memory is an option only if the program uses ossc's `LD_PRELOAD` library, which hands it the files in memory.
-fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
+pub(crate) fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
     let Planner { spec, place, .. } = plan.planner;
     // A tmpfs may be larger than the cgroup's memory limit. Fail now, or the kernel would kill the load later.
     if gating_of(place) == Gating::Ungated && medium::is_on_tmpfs(plan.destination.model_dir()) {

@@ -120,7 +120,7 @@ impl Readers for Ungated {
 
 /// Returns the number of unverified files if the model is complete and nothing is left of an earlier version. Returns
 /// `None` if a load is needed.
-async fn unverified_if_complete(
+pub(super) async fn unverified_if_complete(
     spec: &LoadSpec,
     client: &Client,
     model_dir: &Path,
