@@ -93,11 +93,14 @@ enum CliCommand {
     /// Create certificates for nodes that share blocks
     #[command(subcommand)]
     Peers(peers::Peers),
-    /// Check this machine and the connection to the store
+    /// Check what a command needs: store, disk, memory and kernel
     ///
-    /// Takes the settings of a load, and checks kernel, privileges, space, memory, permissions and throughput. The exit
-    /// status is 1 if a check failed.
-    Doctor(Box<doctor::Doctor>),
+    /// Put `doctor` before `run` or `download`. It loads nothing and starts no program, and its exit status is 1 only if
+    /// that command would fail. With only settings, it checks an agent for root, and a load without privileges for other
+    /// users.
+    ///
+    /// For example: ossc-agent doctor run vllm serve s3://my-bucket/qwen3
+    Doctor(Box<doctor::arguments::Doctor>),
     /// Show, export, import or forget learned read orders
     Order(order::Order),
     /// Compare the files of a model with their source
@@ -171,15 +174,17 @@ pub fn run() -> Exit {
 
     // Error messages quote `arguments`, in which the signatures are redacted. Only the parser sees the full URLs.
     let arguments = crate::run::caller::arguments();
-    let mut full_arguments = signatures::restore(arguments.clone());
+    let typed = signatures::restore(arguments.clone());
     // Strip literal quotes from the values of options. `run` is exempt, because the arguments of the user's program
     // must stay unchanged, and no `--` marks where those arguments begin.
     let is_run = arguments.get(1).is_some_and(|first| first == "run");
-    if !is_run {
-        full_arguments = ossc_config::unquote_values(full_arguments);
-    }
+    let full_arguments = if is_run { typed.clone() } else { ossc_config::unquote_values(typed.clone()) };
     let matches = help::abridged(command()).try_get_matches_from(full_arguments);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let parsed = matches.and_then(|matches| Cli::from_arg_matches(&matches)).or_else(|error| {
+        let doctor = doctor::arguments::with_command(&typed, error)?;
+        Ok(Cli { flags: Flags::default(), task: Some(CliCommand::Doctor(Box::new(doctor))) })
+    });
+    let cli = match parsed {
         Ok(cli) => cli,
         Err(error) => return run::suggest_for(&suggest_subcommand(error), &arguments, &command()),
     };
@@ -205,7 +210,7 @@ impl CliCommand {
             Self::Cache(cache) => cache.run(),
             Self::Connector(connector) => connector.run(),
             Self::Install(install) => install.run(),
-            Self::Doctor(doctor) => doctor.run(),
+            Self::Doctor(doctor) => doctor::run(*doctor),
             Self::Order(order) => order.run(),
             Self::Peers(peers) => peers.run(),
             Self::Trace(trace) => trace.run(),

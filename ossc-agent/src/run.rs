@@ -11,12 +11,13 @@
 //! 3. It hands the work that continues beside the program to the [loader](loader::Loader).
 //! 4. It executes the program in its own process.
 //!
-//! The module `cli` turns the result into an exit status.
+//! The module `cli` turns the result into an exit status. For `doctor`, `forecast` takes the steps that change nothing.
 
 mod abandoned_load;
 pub(crate) mod caller;
 pub(crate) mod choice;
 pub(crate) mod facts;
+pub(crate) mod forecast;
 pub(crate) mod launch;
 pub(crate) mod loader;
 pub(crate) mod model;

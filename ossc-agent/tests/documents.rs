@@ -128,7 +128,11 @@ fn show_commands_that_the_program_takes() -> anyhow::Result<()> {
             if words.iter().any(|word| word.contains(['[', '<', '|'])) {
                 continue;
             }
-            let line = words.iter().filter_map(|word| filled_in(word));
+            let mut line: Vec<_> = words.iter().filter_map(|word| filled_in(word)).collect();
+            // `doctor` gives a command to that command's own parser.
+            if let [_, "doctor", "run" | "download", ..] = line[..] {
+                line.remove(1);
+            }
             match command.try_get_matches_from_mut(line) {
                 Ok(_) => tried += 1,
                 // The text only names the command, without its required arguments.

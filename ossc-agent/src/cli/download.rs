@@ -11,10 +11,12 @@ use super::agent_options::{agent_options, has_log_file};
 use super::exit::{self, Exit};
 use super::message::{print_all, print_message, print_result};
 use super::verify;
+use crate::agent::download::StopSignals;
 use crate::agent::{self, Outcome};
 use crate::run::url_cache;
-use ossc_base::ByteSize;
-use ossc_config::{AccessFlags, Flags, LogLevel, Subcommand};
+use ossc_base::{ByteSize, error_chain};
+use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel, Subcommand};
+use ossc_doctor::{CommandForecast, Fate, ModelForecast};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download as Downloaded, Target};
 use ossc_load::update::Preview;
@@ -108,18 +110,19 @@ fn adjust_help(flag: clap::Arg) -> clap::Arg {
 }
 
 impl Download {
-    /// Runs the subcommand.
-    pub(super) fn run(self) -> Exit {
-        let started = Instant::now();
-        let AccessFlags(given) = self.access;
-        if let Some(Unusable { option, advice }) = unusable_option(&given) {
-            return exit::with_message(
-                format_args!("a download cannot take {option}; hint: {advice}"),
-                Exit::USAGE,
-            );
+    /// Whether the source is a URL, and not a path.
+    pub(super) fn has_url(&self) -> bool {
+        self.source.contains("://")
+    }
+
+    /// Turns the arguments into the flags of a load, and the kind of its target.
+    fn settings(&self) -> Result<(Flags, Target), Unusable> {
+        let given = self.access.0.clone();
+        if let Some(unusable) = unusable_option(&given) {
+            return Err(unusable);
         }
 
-        let dir = self.dir.or(given.model_dir);
+        let dir = self.dir.clone().or(given.model_dir);
         let target = match dir {
             Some(_) => Target::Path,
             None if self.cache => Target::Cache,
@@ -134,7 +137,7 @@ impl Download {
             LogLevel::Info
         };
         let flags = Flags {
-            from: std::iter::once(self.source).chain(given.from).collect(),
+            from: std::iter::once(self.source.clone()).chain(given.from).collect(),
             model_dir: dir,
             credentials: if self.no_sign_request { Some("anonymous".to_owned()) } else { given.credentials },
             subcommand: Subcommand::Download,
@@ -142,6 +145,34 @@ impl Download {
             all_files: self.has_all_files || self.tries_all_files,
             log_level: Some(given.log_level.unwrap_or(level)),
             ..given
+        };
+        Ok((flags, target))
+    }
+
+    fn extra_files(&self) -> ExtraFiles {
+        if self.tries_all_files && !self.has_all_files { ExtraFiles::Optional } else { ExtraFiles::Required }
+    }
+
+    /// Tells `doctor` what the subcommand would do.
+    pub(super) fn forecast(&self) -> CommandForecast {
+        let name = "ossc-agent download";
+        let (flags, target) = match self.settings() {
+            Ok(settings) => settings,
+            Err(unusable) => return CommandForecast::refused(name, &unusable),
+        };
+
+        match ossc_engines::resolve(&flags, &Environment::from_process()) {
+            Ok(config) => forecast(name, config, target, self.extra_files()),
+            Err(error) => CommandForecast::refused(name, &error),
+        }
+    }
+
+    /// Runs the subcommand.
+    pub(super) fn run(self) -> Exit {
+        let started = Instant::now();
+        let (flags, target) = match self.settings() {
+            Ok(settings) => settings,
+            Err(unusable) => return exit::with_message(format_args!("{unusable}"), Exit::USAGE),
         };
 
         let config = match verify::resolve_config(&flags) {
@@ -171,7 +202,7 @@ impl Download {
         };
         let result = match &config.run.url_cache {
             // With `--cache`, the files go where `ossc-agent run` looks for them.
-            Some(cache) if self.tries_all_files && !self.has_all_files => {
+            Some(cache) if self.extra_files() == ExtraFiles::Optional => {
                 url_cache::download::try_all_files(&config, cache, show)
             }
             Some(cache) => url_cache::download::download(&config, cache, show),
@@ -197,7 +228,46 @@ impl Download {
     }
 }
 
+/// Whether a download into the cache needs the selected files that engines do not read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExtraFiles {
+    Required,
+    /// It goes on without them if it cannot get them.
+    Optional,
+}
+
+/// Tells `doctor` what a download with this configuration would do. `name` is the command in the report.
+pub(super) fn forecast(
+    name: &'static str,
+    mut config: Config,
+    target: Target,
+    extra_files: ExtraFiles,
+) -> CommandForecast {
+    // The audit log records only the requests of loads.
+    config.audit_path = None;
+
+    let result = match &config.run.url_cache {
+        Some(cache) if extra_files == ExtraFiles::Optional => {
+            url_cache::forecast::try_all_files(&config, cache)
+        }
+        Some(cache) => url_cache::forecast::download(&config, cache),
+        None => agent::download::block_on(async {
+            Ok(ossc_load::download::forecast::<StopSignals>(&config, target).await?)
+        }),
+    };
+    let fate = result.map_or_else(|error| Fate::Fails(error_chain(&error)), Fate::Provided);
+
+    let spec = match &config.run.url_cache {
+        Some(cache) => url_cache::download::with_weights(&config, cache.weights.clone()),
+        None => config.load,
+    };
+    let model = ModelForecast { spec, warnings: config.warnings, fate, start: None, has_agent: false };
+    CommandForecast { name, program: None, models: Ok(vec![model]) }
+}
+
 /// An option that a download cannot obey.
+#[derive(Debug, thiserror::Error)]
+#[error("a download cannot take {option}; hint: {advice}")]
 struct Unusable {
     option: &'static str,
     /// What to do instead.

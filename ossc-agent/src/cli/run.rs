@@ -26,11 +26,12 @@ use crate::run::launch::{self, Launcher};
 use crate::run::loader::{Context, Loader, Phase};
 use crate::run::model::Model;
 use crate::run::preload::library::LdPreload;
-use crate::run::{readahead, sidecar};
+use crate::run::{forecast, readahead, sidecar};
 use crate::sudo::request;
 use ossc_base::env_vars::{OSSC_FROM, OSSC_SIDECAR_LOCK};
 use ossc_base::error_chain;
 use ossc_config::{AccessFlags, Environment, Flags, Log, ModelSettings, Subcommand};
+use ossc_doctor::{CommandForecast, NoModel};
 use ossc_load::Error as LoadError;
 use ossc_status::Terminal;
 use ossc_sys::log_file::LogFile;
@@ -82,8 +83,7 @@ impl Run {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
         let began_ns = ossc_sys::process::monotonic_ns();
-        // Ignore `OSS_PATH` if it is a local path, because unrelated programs use a variable of that name too.
-        let environment = Environment::from_process().without_foreign_source();
+        let environment = environment();
         let flags = Flags { subcommand: Subcommand::Run, on_disk: self.on_disk, ..self.access.0 };
 
         // `run` is started by the user, by sudo on behalf of another `run`, or on behalf of the preloaded library.
@@ -143,6 +143,41 @@ impl Run {
             if caller == Caller::User { launcher.run(model, privileges) } else { launcher.attach(model) };
         report_outcome(result, log_on_stderr)
     }
+
+    /// The subcommand with these flags, and none of its own options.
+    pub(super) fn with_flags(flags: Flags) -> Self {
+        let access = AccessFlags(flags);
+        Self { sudo: false, ld_preload: LdPreload::Auto, on_disk: false, sidecar: false, access }
+    }
+
+    /// Tells `doctor` what the subcommand would do.
+    pub(super) fn forecast(self) -> CommandForecast {
+        let environment = environment();
+        let flags = Flags { subcommand: Subcommand::Run, on_disk: self.on_disk, ..self.access.0 };
+
+        let models = match Model::read(&flags, &environment) {
+            Ok(first) => {
+                let privileges = find_privileges(&first.config, self.sudo);
+                forecast::models(first, &flags, &environment, privileges, self.ld_preload)
+                    .map_err(|error| NoModel { cause: error_chain(&error), starts_program: false })
+            }
+            Err(error) => {
+                let starts_program = !ends_command(&error, &flags, &environment);
+                Err(NoModel { cause: error_chain(&error), starts_program })
+            }
+        };
+
+        // A sidecar's program is in another container.
+        let find_program = || forecast::program(&flags.command).map_err(|error| error_chain(&error));
+        let program = (!self.sidecar).then(find_program);
+        CommandForecast { name: "ossc-agent run", program, models }
+    }
+}
+
+/// The variables of this process. `OSS_PATH` is ignored if it is a local path, because unrelated programs use a variable
+/// of that name too.
+fn environment() -> Environment {
+    Environment::from_process().without_foreign_source()
 }
 
 /// Starts the helper process that prefetches the program's own files, such as its libraries. The helper also runs for a
@@ -175,14 +210,17 @@ fn take_over_from_sidecar(environment: &Environment) {
     }
 }
 
-/// Handles an error in the settings by starting the program as it was typed.
-///
-/// If the user has explicitly configured a source, the error is reported instead, because the user has to correct that
-/// setting.
-fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
+/// Whether an error in the settings keeps the program from starting. It does if the user has explicitly configured a
+/// source, because the user has to correct that setting.
+fn ends_command(error: &ossc_config::Error, flags: &Flags, environment: &Environment) -> bool {
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
-    if names_source && !error.is_no_model() {
+    names_source && !error.is_no_model()
+}
+
+/// Handles an error in the settings by starting the program as it was typed, unless the error ends the command.
+fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
+    if ends_command(&error, flags, environment) {
         return exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
     }
 

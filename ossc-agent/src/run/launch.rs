@@ -48,12 +48,24 @@ pub(crate) struct Launcher<'a> {
 }
 
 /// What the launcher has available to make the program wait for one model.
-struct Means<'a> {
-    privileges: Privileges,
-    ld_preload: LdPreload,
-    agent_options: &'a [&'static str],
+pub(super) struct Means<'a> {
+    pub(super) privileges: Privileges,
+    pub(super) ld_preload: LdPreload,
+    pub(super) agent_options: &'a [&'static str],
     /// The explanation that the user gets if no agent can be used.
-    no_agent: NoAgent,
+    pub(super) no_agent: NoAgent,
+}
+
+impl Means<'_> {
+    /// The means for a model other than the first, such as a draft model or an adapter.
+    pub(super) fn for_further_model() -> Self {
+        Self {
+            privileges: Privileges::None,
+            ld_preload: LdPreload::Taken,
+            agent_options: &[],
+            no_agent: NoAgent::Because(FIRST_MODEL_ONLY.to_owned()),
+        }
+    }
 }
 
 /// What is left to do when a model has been provided.
@@ -80,7 +92,7 @@ impl Launcher<'_> {
         let mut flags = self.flags.clone();
         for model_index in (1..model.config.run.model_count).rev() {
             let mut further = Model::read(&Flags { model_index, ..flags.clone() }, self.environment)?;
-            match self.provide_further(&mut further)? {
+            match self.provide(&mut further, Means::for_further_model())? {
                 Next::Execute(_) if further.config.run.is_companion => flags.command = further.config.command,
                 Next::Execute(_) | Next::ExecuteAlone => {}
                 Next::Exit(outcome) => return Ok(outcome),
@@ -129,17 +141,6 @@ impl Launcher<'_> {
         Ok(Outcome::Complete)
     }
 
-    /// Provides a model other than the first, such as a draft model or an adapter.
-    fn provide_further(&self, model: &mut Model) -> Result<Next, Error> {
-        let means = Means {
-            privileges: Privileges::None,
-            ld_preload: LdPreload::Taken,
-            agent_options: &[],
-            no_agent: NoAgent::Because(FIRST_MODEL_ONLY.to_owned()),
-        };
-        self.provide(model, means)
-    }
-
     /// Plans the load of a model, and tries the ways that the plan allows until one works.
     fn provide(&self, model: &mut Model, means: Means<'_>) -> Result<Next, Error> {
         let Means { privileges, ld_preload, agent_options, no_agent } = means;
@@ -149,10 +150,11 @@ impl Launcher<'_> {
         let has_tmpfs = model.config.in_memory && privileges != Privileges::None;
         let contents = if has_tmpfs { Contents::Empty } else { Contents::EqualFiles };
         if let Err(error) = model.choose_directory(contents, Some(&self.loader)) {
-            // `after_error` may start the program with its original URL, which the program would then fetch. In offline
-            // mode, that must not happen for the main model. The URL of an adapter is the program's own business.
-            let must_fail = model.config.offline && !model.config.run.is_companion;
-            return if must_fail { Err(error) } else { after_error(&model.config, error) };
+            return if needs_local_model(&model.config) {
+                Err(error)
+            } else {
+                after_error(&model.config, error)
+            };
         }
 
         let mut reasons = Reasons { no_agent, obstacle: ld_preload.obstacle(&model.config), refusal: None };
@@ -231,7 +233,7 @@ impl Launcher<'_> {
 }
 
 /// Collects what the choice depends on. Lists the source only if the choice needs that.
-fn survey(
+pub(super) fn survey(
     model: &mut Model,
     privileges: Privileges,
     can_preload: bool,
@@ -246,9 +248,20 @@ fn is_load_optional(config: &Config) -> bool {
     config.hub_client() != HubClient::None || config.run.command_with_url.is_some()
 }
 
+/// Whether the program must not be left to fetch its URL, because the start is offline. The URL of an adapter is the
+/// program's own business.
+pub(super) fn needs_local_model(config: &Config) -> bool {
+    config.offline && !config.run.is_companion
+}
+
+/// Whether the program starts although its load has failed with this error.
+pub(super) fn may_start_alone(config: &Config, error: &Error) -> bool {
+    !matches!(error, Error::Interrupted(_)) && is_load_optional(config)
+}
+
 /// Decides how to continue after a failed load: starts the program without a load if possible, and otherwise fails.
 fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
-    if matches!(error, Error::Interrupted(_)) || !is_load_optional(config) {
+    if !may_start_alone(config, &error) {
         return Err(error);
     }
     Ok(start_alone(config, &entries::explain(&error)))

@@ -13,7 +13,7 @@ use crate::agent::download::unless_stopped;
 use crate::agent::telemetry::Telemetry;
 use crate::error::Error;
 use ossc_base::Object;
-use ossc_config::{Config, Environment, Flags, ModelSettings};
+use ossc_config::{ChosenVersion, Config, Environment, Flags, ModelSettings};
 use ossc_load::download::Target;
 use ossc_load::other_users::has_earlier_weights;
 use ossc_load::{Place, Plan, Purpose, SavedListing, SourceAnswer};
@@ -71,9 +71,18 @@ impl Model {
             loader.begin(Phase::Clean(Box::new(self.settings.clone()))).ok();
         }
 
+        self.use_version(chosen, version.answer)
+    }
+
+    /// Gives the model the directory of a version. `answer` is the listing from which that version was chosen.
+    pub(super) fn use_version(
+        &mut self,
+        chosen: ChosenVersion,
+        answer: Option<SourceAnswer>,
+    ) -> Result<(), Error> {
         self.settings.set_version(chosen);
         self.config = self.settings.for_launcher()?;
-        self.answer = version.answer;
+        self.answer = answer;
         Ok(())
     }
 

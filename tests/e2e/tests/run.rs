@@ -8,6 +8,7 @@ mod connector;
 mod containers;
 mod differential;
 mod disk_copy;
+mod doctor;
 mod engines;
 mod first_minute;
 mod gguf_urls;

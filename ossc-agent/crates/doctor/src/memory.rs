@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use super::report::Check;
-use ossc_base::{ByteSize, Object, total_size};
+use ossc_base::ByteSize;
 use ossc_sys::memory;
 
 /// The smallest dirty limit that causes no warning.
@@ -18,10 +18,8 @@ const GOOD_DIRTY_BYTES: u64 = 1 << 30;
 
 /// Checks the available memory, the dirty limit and the cgroup's limit.
 ///
-/// `objects` is `None` if the model could not be listed. The limits are then reported without a comparison.
-pub(super) fn checks(objects: Option<&[Object]>) -> Vec<Check> {
-    let model_bytes = objects.map(total_size);
-
+/// `model_bytes` is `None` if the model could not be listed. The limits are then reported without a comparison.
+pub(super) fn checks(model_bytes: Option<u64>) -> Vec<Check> {
     let mut checks = Vec::new();
     if let Some(available) = memory::available_bytes() {
         checks.push(available_memory(available, model_bytes));
@@ -70,8 +68,7 @@ fn cgroup_limit(limit: Option<(PathBuf, u64)>, model_bytes: Option<u64>) -> Chec
                 ByteSize(limit),
                 ByteSize(model_bytes)
             ),
-            "raise MemoryMax= and MemoryHigh= (or the limit of the pod): the page cache is charged to the process that fills it, \
-             which is the agent",
+            "raise MemoryMax= and MemoryHigh= (or the limit of the pod): the page cache is charged to the process that fills it",
         ),
         (Some((file, limit)), _) => {
             Check::ok("memory of the cgroup", format!("{} in {}", ByteSize(limit), file.display()))

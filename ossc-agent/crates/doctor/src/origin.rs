@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::report::Check;
 use super::route;
 use ossc_base::{ByteRange, ByteSize, Nic, Object, error_chain, per_second, total_size};
-use ossc_config::Config;
+use ossc_config::LoadSpec;
 use ossc_hub_cache::HubFiles;
 use ossc_origin::{AddressingStyle, Client, Error, Kind, Listing, OSS, S3};
 
@@ -45,10 +45,70 @@ struct ReadOutcome {
     error: Option<Error>,
 }
 
+/// Checks the connection to each store of the model. Measures the throughput of the first store only.
+pub(super) async fn check_sources(config: &LoadSpec, measure_time: Duration) -> OriginReport {
+    if config.offline {
+        return OriginReport { checks: vec![Check::offline()], ..OriginReport::default() };
+    }
+
+    let Some((first, others)) = config.sources.split_first() else { return OriginReport::default() };
+    let mut report = check_source(config, first, measure_time).await;
+
+    for source in others {
+        let OriginReport { checks, objects, .. } = check_source(config, source, Duration::ZERO).await;
+        let prefix_with_url =
+            |check: Check| Check { seen: format!("{}: {}", source.url(), check.seen), ..check };
+        report.checks.extend(checks.into_iter().map(prefix_with_url));
+
+        // The model's objects are known only if every source was listed.
+        report.objects = match (report.objects.take(), objects) {
+            (Some(earlier), Some(further)) => Some([earlier, further].concat()),
+            _ => None,
+        };
+    }
+
+    if !others.is_empty() && report.objects.is_some() {
+        report.checks.push(Box::pin(check_unique_names(config)).await);
+    }
+    report
+}
+
+/// Lists all sources together, which fails if two of them contain the same file.
+async fn check_unique_names(config: &LoadSpec) -> Check {
+    let listed = match Client::for_sources(config.sources.iter(), Default::default()) {
+        // This kind of listing opens no connections for a download, and does not log archived objects.
+        Ok(client) => client.list_with_archived().await.map(drop),
+        Err(error) => Err(error),
+    };
+
+    match listed {
+        Ok(()) => Check::ok("names", "each file of the model is in one source only"),
+        Err(error) => Check::fail("names", error_chain(&error), "correct the cause that the message names"),
+    }
+}
+
+async fn check_source(
+    config: &LoadSpec,
+    source: &ossc_origin::SourceConfig,
+    measure_time: Duration,
+) -> OriginReport {
+    match Client::new(source.clone()) {
+        // Boxed, because the futures would otherwise nest deeper than the compiler allows.
+        Ok(client) => Box::pin(check_with_client(config, source, &client, measure_time)).await,
+        Err(error) => {
+            let advice = "correct the setting that the message names";
+            OriginReport {
+                checks: vec![Check::fail("endpoint", error_chain(&error), advice)],
+                ..OriginReport::default()
+            }
+        }
+    }
+}
+
 /// Checks one source of the model step by step: its server, the listing, a read, and the throughput. If
 /// `measure_time` is zero, the throughput is not measured.
-pub(super) async fn checks(
-    config: &Config,
+async fn check_with_client(
+    config: &LoadSpec,
     source: &ossc_origin::SourceConfig,
     client: &Client,
     measure_time: Duration,
@@ -102,7 +162,7 @@ pub(super) async fn checks(
 
 /// Adds the checks of the route, the endpoint and the clock. Returns the failed check if the server does not answer.
 async fn check_server(
-    config: &Config,
+    config: &LoadSpec,
     source: &ossc_origin::SourceConfig,
     client: &Client,
     checks: &mut Vec<Check>,
@@ -182,7 +242,7 @@ fn check_region(config: &ossc_origin::SourceConfig, found: Option<&str>) -> Opti
 /// Lists the objects that a download would fetch. Returns the listing together with a passed check, or else the
 /// failed check.
 async fn list(
-    config: &Config,
+    config: &LoadSpec,
     source: &ossc_origin::SourceConfig,
     client: &Client,
 ) -> Result<(Listing, Check), Check> {
@@ -297,7 +357,7 @@ fn advice(error: &Error, source: &ossc_origin::SourceConfig, is_listing: bool) -
 /// Returns the checks and the total rate in bytes per second. The last check estimates how long the whole download will
 /// take.
 fn measure_nics(
-    config: &Config,
+    config: &LoadSpec,
     client: &Client,
     sample: &Object,
     objects: &[Object],

@@ -7,8 +7,17 @@ use std::net::SocketAddr;
 
 use super::report::Check;
 use ossc_base::error_chain;
+use ossc_config::LoadSpec;
 use ossc_peer::PeerConfig;
 use ossc_peer::probe::{ProbeOutcome, SeedProbe, probe_seeds};
+
+/// Checks the peers that a load would ask.
+pub(super) async fn checks_for(spec: &LoadSpec) -> Vec<Check> {
+    match &spec.peers {
+        Some(peers) if !spec.offline => checks(peers).await,
+        _ => Vec::new(),
+    }
+}
 
 /// Checks each seed. An unreachable peer causes only a warning, because a download works without that peer, and the
 /// peer may start later.

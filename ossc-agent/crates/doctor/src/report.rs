@@ -68,6 +68,10 @@ impl Check {
         Self::ok("offline", "no source and no peer was asked")
     }
 
+    pub(super) fn failure_as_warning(self) -> Self {
+        Self { verdict: self.verdict.min(Verdict::Warn), ..self }
+    }
+
     pub(super) fn only_in_json(self) -> Self {
         Self { is_only_in_json: true, ..self }
     }
@@ -99,6 +103,15 @@ impl Report {
         if !checks.is_empty() {
             self.groups.push((group, checks));
         }
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.groups.extend(other.groups);
+    }
+
+    pub(super) fn failures_as_warnings(self) -> Self {
+        let soften = |checks: Vec<Check>| checks.into_iter().map(Check::failure_as_warning).collect();
+        Self { groups: self.groups.into_iter().map(|(group, checks)| (group, soften(checks))).collect() }
     }
 
     /// Returns the worst verdict of all checks.

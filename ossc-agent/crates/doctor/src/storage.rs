@@ -4,12 +4,13 @@
 //! name and a finding, and advice if something is wrong.
 
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::origin::OriginReport;
 use super::report::Check;
 use ossc_base::{ByteSize, Object, total_size};
-use ossc_config::Config;
+use ossc_config::LoadSpec;
 use ossc_sys::file::{self, FileSystem, FreeSpace};
 use ossc_sys::memory;
 
@@ -17,8 +18,15 @@ use ossc_sys::memory;
 /// Many file systems slow down when they are that full.
 const DISK_RESERVE_DIVISOR: u64 = 50;
 
+/// Returns the directory itself if it exists. Otherwise returns its nearest existing ancestor, in which it will be
+/// created.
+pub(super) fn nearest_existing_dir(dir: &Path) -> PathBuf {
+    let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
+    dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/")).to_owned()
+}
+
 /// Whether a directory is on a disk.
-pub(super) fn is_on_disk(dir: &Path) -> bool {
+fn is_on_disk(dir: &Path) -> bool {
     File::open(dir).and_then(FileSystem::of).is_ok_and(FileSystem::is_disk)
 }
 
@@ -26,7 +34,7 @@ pub(super) fn is_on_disk(dir: &Path) -> bool {
 ///
 /// `dir` is the model directory, or the existing directory in which it will be created. `objects` are the model's
 /// files. If they are unknown, the free space is not checked.
-pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) -> Vec<Check> {
+pub(super) fn checks(config: &LoadSpec, dir: &Path, objects: Option<&[Object]>) -> Vec<Check> {
     let model_dir = &config.files.model_dir;
     let opened = match File::open(dir) {
         Ok(opened) => opened,
@@ -54,6 +62,38 @@ pub(super) fn checks(config: &Config, dir: &Path, objects: Option<&[Object]>) ->
             Ok(space) => free_space(space, missing_bytes(model_dir, objects)),
             Err(error) => Check::fail("free space", format!("statvfs(3): {error}"), "check the mount"),
         });
+    }
+    checks
+}
+
+/// Reports the free space of an existing directory, into which `missing` bytes will be loaded.
+pub(super) fn room_in(dir: &Path, missing: u64) -> Option<Check> {
+    let space = File::open(dir).and_then(FreeSpace::of).ok()?;
+    Some(free_space(space, missing))
+}
+
+/// Compares the speed of the disk with that of the network, and looks for other bottlenecks.
+pub(super) fn speed_checks(
+    config: &LoadSpec,
+    dir: &Path,
+    network: &OriginReport,
+    measure_time: Duration,
+) -> Vec<Check> {
+    let Some(objects) = &network.objects else { return Vec::new() };
+
+    let mut checks = Vec::new();
+    if let Some(network_speed) = network.speed
+        && !config.in_memory
+        && is_on_disk(dir)
+    {
+        checks.push(disk_speed(dir, total_size(objects), network_speed, measure_time));
+    }
+
+    // Look for bottlenecks as if every file still had to be downloaded.
+    let sizes: Vec<_> = objects.iter().map(|object| object.size).collect();
+    let is_speed_measured = network.speed.is_some();
+    for (seen, advice) in ossc_load::bottlenecks::find(config, Some(dir), &sizes, is_speed_measured) {
+        checks.push(Check::warn("bottleneck", seen, advice));
     }
     checks
 }
@@ -131,7 +171,7 @@ struct Measurements {
 
 /// Measures the disk's write speed for `time`, and compares it with the speed of the network. `model` is the model's
 /// size in bytes, and `network` is the network's speed in bytes per second.
-pub(super) fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -> Check {
+fn disk_speed(dir: &Path, model: u64, network: u64, time: Duration) -> Check {
     let disk = match file::measure_write_speed(dir, time) {
         Ok(disk) => disk,
         Err(error) => {
@@ -170,7 +210,7 @@ fn recommend(measurements: Measurements) -> Check {
     // Recommend memory only if the disk is clearly slower: by more than a fifth, plus a second.
     let is_disk_clearly_slower = seconds_on_disk > seconds_in_memory + seconds_in_memory / 5 + 1;
     if is_disk_clearly_slower {
-        return Check::warn("place", seen, "use --in-memory to keep the model in memory");
+        return Check::warn("place", seen, "load into memory, with --in-memory or on a tmpfs");
     }
     Check::ok("place", seen)
 }
@@ -179,6 +219,13 @@ fn recommend(measurements: Measurements) -> Check {
 mod tests {
     use super::*;
     use crate::Verdict;
+
+    #[test]
+    fn a_directory_to_be_made_is_judged_by_the_one_above() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(nearest_existing_dir(dir.path()), dir.path());
+        assert_eq!(nearest_existing_dir(&dir.path().join("a/b")), dir.path());
+    }
 
     #[test]
     fn a_model_that_does_not_fit_fails() {

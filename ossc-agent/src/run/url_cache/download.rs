@@ -92,7 +92,7 @@ pub(crate) fn try_all_files(
 
 /// Whether the files that engines do not read may have caused this error. `whole` is the version with all files, if the
 /// source has listed it.
-fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool {
+pub(super) fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool {
     match error {
         Error::Cache { .. } => true,
         Error::Load(LoadError::Cancelled) => false,
@@ -204,7 +204,7 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
 
 /// Returns `spec` with this choice of weights. If the user has passed `--include`, those patterns apply instead, as
 /// they do for `run`.
-fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
+pub(crate) fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
     let mut spec = spec.clone();
     if spec.sources.iter().all(|source| source.include.is_empty()) {
         spec.weights = Some(weights);
@@ -213,6 +213,6 @@ fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
 }
 
 /// Returns `spec` with another model directory.
-fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
+pub(super) fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
     LoadSpec { files: ossc_modeldir::DirConfig { model_dir, ..spec.files }, ..spec }
 }

@@ -14,6 +14,7 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::path::{Path, PathBuf};
 
 use super::dirs::{self, LockedFolder, VersionDir};
 use super::version::Version;
@@ -74,19 +75,25 @@ pub(super) fn choose_dir(
     };
 
     // The cache may be full or read-only. Fall back to any directory that has all files.
-    //
-    // If the source is a container image, the names of the files in its compressed layers are unknown. The files cannot
-    // be checked one by one, so the directory must have been made for a suitable choice of files.
-    let others = if version.has_layers() { dirs::usable(cache) } else { dirs::everywhere(cache) };
-    others.into_iter().find(reserve).ok_or(error)
+    candidates(cache, version).into_iter().find(reserve).ok_or(error)
 }
 
-/// Reserves a directory if it holds this version, and returns whether it does.
+/// The directories that may hold all files of a version.
 ///
-/// The directory must have all files of the version, and no file that the source has dropped. The caller must hold the
-/// lock of the directory's URL.
-fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
-    let is_complete = if version.has_layers() {
+/// If the source is a container image, the names of the files in its compressed layers are unknown. The files cannot
+/// be checked one by one, so the directory must have been made for a suitable choice of files.
+fn candidates(cache: &UrlCache, version: &Version) -> Vec<VersionDir> {
+    if version.has_layers() { dirs::usable(cache) } else { dirs::everywhere(cache) }
+}
+
+/// Finds a directory that holds this version, and does not reserve it.
+pub(super) fn find_complete(cache: &UrlCache, version: &Version) -> Option<PathBuf> {
+    candidates(cache, version).into_iter().find(|dir| holds(cache, dir, version)).map(|dir| dir.path)
+}
+
+/// Whether a directory has all files of the version, and no file that the source has dropped.
+fn holds(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
+    if version.has_layers() {
         // Copies with different choices of files are unpacked from the same layers, so they have the same version. If
         // all files are wanted, a copy that was made for another choice may therefore lack some.
         let may_lack_files = cache.dir_prefix == cache.all_files_prefix && dir.is_superset(cache);
@@ -100,8 +107,13 @@ fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) ->
         recorded_objects(&dir.path)
             .is_ok_and(|files| files.iter().all(|object| listed.contains(&object.name)))
             && compare_read_only(&dir.path, &version.objects).is_some()
-    };
+    }
+}
 
+/// Reserves a directory if it holds this version, and returns whether it does. The caller must hold the lock of the
+/// directory's URL.
+fn reserve_if_complete(cache: &UrlCache, dir: &VersionDir, version: &Version) -> bool {
+    let is_complete = holds(cache, dir, version);
     if is_complete {
         // The reservation can fail in a read-only place. That is harmless, because nobody can remove the directory
         // there.
@@ -116,14 +128,8 @@ fn reserve_own_dir(cache: &UrlCache, version: &Version, contents: Contents) -> R
     let folder = LockedFolder::lock(cache).map_err(cache_error)?;
     let name = version.name();
 
-    // Reuse a directory only if its download has begun. Otherwise an earlier process may have been interrupted before
-    // it created the hard links and freed up space. For a container image, always reuse the directory, because some
-    // layers may already be unpacked.
-    let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
-    let existing = dirs::versions(cache).into_iter().find(|dir| dir.has_version(&name) && has_begun(dir));
-
     let mut missing_bytes = 0;
-    let dir = if let Some(dir) = existing {
+    let dir = if let Some(dir) = find_begun(cache, version) {
         if !version.is_offline() {
             // The version is unchanged, so this write only records when the source last listed it. An error is ignored,
             // because a full disk must not keep a program from using a model that is already there.
@@ -152,6 +158,16 @@ fn reserve_own_dir(cache: &UrlCache, version: &Version, contents: Contents) -> R
         folder.remove_unused();
     }
     Ok(dir)
+}
+
+/// Finds the directory in which a download of this version has begun.
+///
+/// Any other directory is not reused, because an earlier process may have been interrupted before it created the hard
+/// links and freed up space. That of a container image is always reused, because some layers may already be unpacked.
+pub(super) fn find_begun(cache: &UrlCache, version: &Version) -> Option<VersionDir> {
+    let name = version.name();
+    let has_begun = |dir: &VersionDir| dir.is_in_use() || dir.objects().is_some() || version.has_layers();
+    dirs::versions(cache).into_iter().find(|dir| dir.has_version(&name) && has_begun(dir))
 }
 
 /// Removes a new directory that is not used after all.
@@ -241,10 +257,15 @@ fn needs_space_of_unused(cache: &UrlCache, bytes: u64, file_count: usize) -> boo
     // Assume the worst case, in which each file ends with a single byte that takes a whole page. That is counted as one
     // extra file of 1 byte for each file.
     let needed = space_needed(std::iter::repeat_n(1, file_count).chain([bytes]));
-    let unused = dirs::own(cache).into_iter().filter(|dir| !dir.is_in_use());
-    let freeable: u64 = unused.map(|dir| dir.unshared_bytes()).sum();
+    let freeable = freeable_bytes(cache, None);
 
     // Remove versions if the model might not fit now, and might fit afterwards. So the first comparison uses the worst
     // case, and the second uses the best case.
     free < needed && free + freeable >= bytes
+}
+
+/// The space that removing the unused versions would free. The directory `kept` does not count.
+pub(super) fn freeable_bytes(cache: &UrlCache, kept: Option<&Path>) -> u64 {
+    let unused = dirs::own(cache).into_iter().filter(|dir| !dir.is_in_use() && Some(&*dir.path) != kept);
+    unused.map(|dir| dir.unshared_bytes()).sum()
 }

@@ -21,6 +21,8 @@ pub(in crate::run) struct Version {
     pub(super) objects: Vec<Object>,
     /// The objects that the source lists, but that the program does not need.
     pub(super) excluded: Vec<Object>,
+    /// Why the program gets this version.
+    pub(super) basis: Basis,
     /// The directory that has the objects, if they come from an earlier load.
     pub(super) copy: Option<PathBuf>,
     /// The source's listing, which the load reuses. `None` if the objects come from an earlier load.
@@ -84,7 +86,7 @@ pub(in crate::run) async fn plan(
         ossc_load::plan(spec, Purpose::Serve, Place::Cache(&cached), telemetry.observers.clone()).await?;
 
     let copy = if basis == Basis::Current { None } else { Some(destination.model_dir().to_owned()) };
-    Ok(Version { objects: listing.objects, excluded: listing.excluded, copy, answer })
+    Ok(Version { objects: listing.objects, excluded: listing.excluded, basis, copy, answer })
 }
 
 /// The versions of a URL in all places of the cache.

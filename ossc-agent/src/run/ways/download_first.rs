@@ -86,11 +86,7 @@ async fn download_or_join(
 ) -> Result<Attempt, Error> {
     let model_dir = &config.files.model_dir;
     if observer.stop.interrupt(is_served(config)).await? {
-        // Check that the agent serves the source's current version. A directory in a cache never changes its version,
-        // so skip the check for a model hub's cache, and for ossc's own cache (where `config.version` is set).
-        if config.hub_client() == HubClient::None && config.version.is_none() {
-            observer.stop.interrupt(async { Ok(served_version::check(config, answer).await?) }).await?;
-        }
+        observer.stop.interrupt(check_served_version(config, answer)).await?;
         FirstLine::OtherLoad.log(config);
         return Ok(Attempt::Ready(Vec::new()));
     }
@@ -111,6 +107,32 @@ async fn download_or_join(
         Err(error) => return Err(error),
     }
     Ok(Attempt::Ready(Vec::new()))
+}
+
+/// Fails unless the agent of the model directory serves the source's current version.
+async fn check_served_version(config: &Config, answer: Option<SourceAnswer>) -> Result<(), Error> {
+    // A directory never changes its version in a hub's cache, or in ossc's own cache (where `config.version` is set).
+    if config.hub_client() == HubClient::None && config.version.is_none() {
+        served_version::check(config, answer).await?;
+    }
+    Ok(())
+}
+
+/// Whether the program would start without a load of its own: offline, or on the files of another process. Fails if
+/// those files are unusable. Writes nothing.
+pub(in crate::run) async fn needs_no_load(config: &Config, facts: &Facts) -> Result<bool, Error> {
+    if config.offline {
+        ossc_load::check_local_files(config)?;
+    }
+    if facts.has_nothing_to_load() {
+        return Ok(true);
+    }
+
+    let is_served = is_served(config).await?;
+    if is_served {
+        check_served_version(config, None).await?;
+    }
+    Ok(is_served)
 }
 
 /// Waits until the other load has ended, or has become an agent that serves the files.

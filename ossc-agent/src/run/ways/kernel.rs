@@ -36,7 +36,7 @@ pub(in crate::run) fn start(model: &mut Model, log: Option<Arc<LogFile>>) -> Res
 }
 
 /// Whether a load without an agent would fail in the same way.
-fn stops_any_load(error: &Error) -> bool {
+pub(in crate::run) fn stops_any_load(error: &Error) -> bool {
     matches!(
         error,
         Error::Load(
