@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
 use anyhow::ensure;
-use e2e::agent::{ALL_COMPLETE, AgentCommand, Build, exit};
+use e2e::agent::{ALL_COMPLETE, AgentCommand, Build, PROBES_ATTACHED, exit};
 use e2e::eventually::eventually;
 use e2e::memory_cgroup::MemoryCgroup;
 use e2e::origin::{from_store, shards};
@@ -63,8 +63,17 @@ fn a_complete_folder_is_warmed_in_the_learned_order_without_its_source_slow() ->
         let site =
             from_store(store, || TestNode::new(FileSystem::Ext4, Config::default(), shards(2, 4 * MIB)))?;
         let files: Vec<_> = site.targets().iter().map(|target| target.path().to_owned()).collect();
-        let reader = ["sh", "-c", r#"cat $(ls -r "$MODEL_DIR"/*.bin) > /dev/null"#];
-        site.agent().command(reader).run()?.expect_event("order_learned", &[])?;
+
+        // This test is the reader, so it outlives the agent's observation.
+        let learner = site.agent().option("--pid", std::process::id().to_string()).spawn()?;
+        learner.wait_for(PROBES_ATTACHED)?;
+        learner.wait_for(ALL_COMPLETE)?;
+        for file in files.iter().rev() {
+            std::fs::read(file)?;
+        }
+        learner.wait_for("order_learned")?;
+        learner.terminate()?.expect_status(exit::OK)?;
+
         files.iter().try_for_each(|file| drop_cache(file))?;
         site.origin().server().log().clear();
 
