@@ -225,7 +225,9 @@ pub async fn is_whole_in_memory(model_dir: &Path) -> bool {
         .is_ok_and(|status| status.is_whole_in_memory())
 }
 
-/// Lists the objects of the model, and fails if the source lacks a part of it. Also returns the client and its runtime, for further requests.
+/// Lists the objects of the model, and fails if the source lacks a part of it.
+///
+/// Also returns the client and its runtime, for further requests.
 pub(super) fn list_objects(spec: &LoadSpec) -> Result<(Runtime, Client, Listing), Error> {
     let runtime = ossc_load::runtime()?;
     let place = Place::Download(Target::ModelDir);

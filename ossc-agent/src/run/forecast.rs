@@ -82,7 +82,7 @@ fn foresee(mut model: Model, means: &Means<'_>) -> ModelForecast {
     };
 
     let has_load = matches!(fate, Fate::Provided(Forecast { missing_bytes: Some(_), .. }));
-    let start = start.filter(|_| has_load);
+    let start = if has_load { start } else { None };
     ModelForecast {
         has_agent: start.as_ref().is_some_and(Start::has_own_agent),
         start: start.as_ref().map(Start::describe),

@@ -196,8 +196,8 @@ impl Probes {
 
     /// Adds the processes in a cgroup and in its descendants to the targets.
     ///
-    /// The programs have [`ProbeConfig::late_cgroups`] numbered slots for cgroups that are added after they were loaded.
-    /// `slot` must be less than that number. The cgroup replaces any cgroup that was in the slot.
+    /// The programs have [`ProbeConfig::late_cgroups`] numbered slots for cgroups that are added after they were
+    /// loaded. `slot` must be less than that number. The cgroup replaces any cgroup that was in the slot.
     ///
     /// # Errors
     /// The path is not a directory of the cgroup v2 tree.

@@ -1,8 +1,8 @@
 //! Decodes the events that show where a program spends its startup time.
 //!
-//! The probes watch the threads of a traced program. If [`ProbeConfig::starts`](super::ProbeConfig::starts) is set, they report
-//! each thread's state and the files that it opens. Every report is the same fixed-size `Record`, whose fields change
-//! their meaning with its `kind`. This module turns a record into a typed event.
+//! The probes watch the threads of a traced program. If [`ProbeConfig::starts`](super::ProbeConfig::starts) is set,
+//! they report each thread's state and the files that it opens. Every report is the same fixed-size `Record`, whose
+//! fields change their meaning with its `kind`. This module turns a record into a typed event.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;

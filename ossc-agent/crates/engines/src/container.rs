@@ -16,7 +16,7 @@ use ossc_config::{Environment, Subcommand};
 
 /// The programs that take Docker's command line.
 const CLIENTS: [&str; 3] = ["docker", "podman", "nerdctl"];
-/// Those of them that let a daemon start the container, which is then not their descendant.
+/// The clients that let a daemon start the container, which is then not their descendant.
 const DAEMON_CLIENTS: [&str; 2] = ["docker", "nerdctl"];
 /// The options of these programs themselves that take no value (docker(1), podman(1)).
 const CLIENT_SWITCHES: [&str; 6] = ["-D", "--debug", "--tls", "--tlsverify", "-r", "--remote"];

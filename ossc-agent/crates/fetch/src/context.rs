@@ -114,9 +114,11 @@ pub(super) struct FetchContext {
     /// - Blocks also come from a copy of the model on disk, which delivers whole blocks.
     /// - The files are *streamed*: each block is passed whole to a decoder, and is not stored.
     has_whole_blocks: bool,
-    /// Whether readers start together with the load, before the network is measured. See [`FetchConfig::has_early_readers`].
+    /// Whether readers start together with the load, before the network is measured. See
+    /// [`FetchConfig::has_early_readers`].
     has_early_readers: bool,
-    /// The number of fetched bytes at which [`Self::is_resuming`] ends. It is 0 unless [`FetchConfig::follows_stop`] is set.
+    /// The number of fetched bytes at which [`Self::is_resuming`] ends. It is 0 unless [`FetchConfig::follows_stop`] is
+    /// set.
     resuming_bytes: u64,
 }
 

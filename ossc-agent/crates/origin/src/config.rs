@@ -34,7 +34,8 @@ use ossc_http::request_observer::RequestObserver;
 use ossc_http::secret::Secret;
 use ossc_http::{tls, uri};
 
-/// Default of [`SourceConfig::request_timeout`]. It is the read timeout of Alibaba Cloud's OSS Python SDK v2 (`defaults.py`).
+/// Default of [`SourceConfig::request_timeout`]. It is the read timeout of Alibaba Cloud's OSS Python SDK v2
+/// (`defaults.py`).
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A kind of source, such as S3 or Hugging Face. Each kind has a module in `sources`, and an entry in the table
