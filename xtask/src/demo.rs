@@ -157,7 +157,7 @@ const REAL_BUCKET: &str = r#"
   export OSS_ENDPOINT=oss-cn-hangzhou-internal.aliyuncs.com OSS_REGION=cn-hangzhou
   target/release/ossc-agent run --sudo --from oss://BUCKET/PREFIX/ --model-dir /models \
       llama-server --model /models/MODEL-00001-of-0000N.gguf
-  (target/release/ossc-agent --help has more settings)"#;
+  (target/release/ossc-agent help has more settings)"#;
 
 fn heading(text: &str) {
     println!("\n== {text}");

@@ -15,27 +15,26 @@ use ossc_base::error_chain;
 use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 
-/// The exit statuses in the output of `--help`.
+/// The exit statuses in the output of `ossc-agent help`.
 pub(super) const HELP: &str = "\
 Exit status:
-  0  stopped by SIGTERM or SIGINT while serving readers; --exit-when-complete, download: complete
-  1  an internal error
+  0  success, or the service was stopped by SIGTERM or SIGINT
+  1  an internal error, or a check of doctor failed
   2  the command line, the environment or the configuration file is invalid
-  3  the object store refused a request: credentials, permission, bucket or prefix
-  4  the files cannot be stored in the model directory: space, file system, or other files there;
-     cache rm, cache prune: a model is in use, or cannot be removed
+  3  the store refused a request: credentials, permission, bucket or prefix
+  4  the files cannot be stored or removed: no space, an unsuitable file system,
+     or files that are in the way or in use; offline: files are missing
   5  the kernel or the privileges do not allow reads to wait in the kernel
-  6  the object store cannot be reached: DNS, connection, TLS, or a timeout
-  7  verify: a file differs from the bucket, or from what was loaded
+  6  the store cannot be reached: DNS, connection, TLS, or a timeout
+  7  verify: a file differs from the source, or from what was loaded
   8  verify: a file is incomplete, but no file differs
-  9  status, cancel, prefetch, evict: no agent serves the model directory, or it refuses;
+  9  status, cancel, prefetch, evict: there is no such load, or it refuses;
      with --ready: not ready yet
- 10  --exit-when-complete, download, status --ready complete --wait: some files cannot be loaded;
-     the message names them and the reasons
-130  --exit-when-complete, download: stopped by SIGINT or `ossc-agent cancel` before the end
-143  --exit-when-complete, download: stopped by SIGTERM before the end
-  N  with a PROGRAM: its own status; 128 + signal if a signal killed it; 127 if it cannot be started;
-     run: 126 if it exists but cannot be executed";
+ 10  some files cannot be loaded, or the source is half uploaded
+130  download, --exit-when-complete: stopped by SIGINT or `ossc-agent cancel`
+143  download, --exit-when-complete: stopped by SIGTERM
+  N  with a PROGRAM: its own status, or 128 + the signal that killed it;
+     127 if it cannot be started; run: 126 if it exists but cannot be executed";
 
 /// Installs a panic hook that exits the process when tokio cannot spawn a thread.
 ///

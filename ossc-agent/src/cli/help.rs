@@ -1,8 +1,8 @@
-//! Selects and groups what `-h` and `--help` show.
+//! Selects and groups what `--help` and `ossc-agent help` show.
 //!
 //! ossc has too many options and commands to show at once, so there are three levels of detail:
-//! - `-h` fits one screen.
-//! - `--help` adds the options that operators use, under headings.
+//! - `-h` and `--help` fit one screen, and have what most people type.
+//! - `ossc-agent help [COMMAND]` adds the options that operators use, under headings, and the exit statuses.
 //! - The reference, the manual pages and the shell completions show everything. They add the tuning options, and the
 //!   commands that only systemd units and container images call.
 //!
@@ -11,17 +11,16 @@
 
 use std::fmt::Write as _;
 
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
 
 use super::exit;
 
-/// Commands in `-h`.
-const MAIN_COMMANDS: [&str; 6] = ["run", "trace", "download", "status", "doctor", "verify"];
-/// Commands that `--help` adds.
-const MORE_COMMANDS: [&str; 8] =
-    ["cache", "prefetch", "evict", "cancel", "warm", "order", "peers", "manifest"];
+/// Commands in `--help`.
+const MAIN_COMMANDS: [&str; 7] = ["run", "download", "trace", "status", "doctor", "verify", "cache"];
+/// Commands that `ossc-agent help` adds.
+const MORE_COMMANDS: [&str; 7] = ["prefetch", "evict", "cancel", "warm", "order", "peers", "manifest"];
 
-/// The download options that `-h` shows: clap's id for each option, and its short help text.
+/// The download options that a command's `--help` shows: clap's id for each option, and its short help text.
 const MAIN_OPTIONS: [(&str, &str); 5] = [
     ("from", "The model: hf://, ms://, s3://, oss://, gs:// or a path"),
     ("model_dir", "Where the files go [default for a hub: its cache]"),
@@ -33,7 +32,7 @@ const MAIN_OPTIONS: [(&str, &str); 5] = [
 /// A heading and the ids of its options, separated by spaces.
 struct Group {
     heading: &'static str,
-    /// The options that `--help` shows.
+    /// The options that `ossc-agent help` shows.
     shown: &'static str,
     /// The options that only the reference shows.
     hidden: &'static str,
@@ -78,12 +77,14 @@ const GROUPS: [Group; 8] = [
 const EXAMPLES: &str = "\
 Examples:
   ossc-agent run vllm serve Qwen/Qwen3-8B
+  ossc-agent run llama-server -m s3://my-bucket/qwen3.gguf
+  ossc-agent download s3://my-bucket/qwen3/ ~/qwen3
   ossc-agent --from URL --model-dir DIR --pid N   # or --cgroup PATH; asks sudo";
 const USAGE: &str = "\
 ossc-agent run [OPTIONS] PROGRAM [ARGS]...
        ossc-agent [OPTIONS] [-- PROGRAM [ARGS]...]
        ossc-agent COMMAND [OPTIONS]";
-const MORE: &str = "`ossc-agent help` shows more: the cache, learned orders, peers, exit statuses.";
+const MORE: &str = "`ossc-agent help` has the agent's options, more commands and the exit statuses.";
 const REFERENCE: &str = "All options: `man ossc-agent`, or docs/reference/cli.md.";
 
 /// Whether the command loads a model, and so takes the download options such as `--from`.
@@ -121,16 +122,24 @@ pub(super) fn grouped(command: Command) -> Command {
     command
 }
 
-/// Shortens the help of the command and its subcommands for `-h` and `--help`. The accepted arguments do not change.
+/// Shortens the help of the command and its subcommands for the first two levels. The accepted arguments do not change.
 pub(super) fn abridged(command: Command) -> Command {
     let main = listing(&command, "Commands", &MAIN_COMMANDS);
     let more = listing(&command, "More commands", &MORE_COMMANDS);
 
-    // `-h` and `--help` should list different commands, but clap has only one list for both. So hide clap's list, and
+    // The two levels should list different commands, but clap has only one list for both. So hide clap's list, and
     // supply the two lists as introductory texts.
     let command = command.mut_subcommands(|subcommand| abridged_options(subcommand).hide(true));
+
+    // Clap's own `--help` would print the second level.
+    let help = Arg::new("help").short('h').long("help").action(ArgAction::HelpShort).global(true);
+
+    // The options without a command are those of the agent.
     abridged_options(command)
+        .mut_args(|arg| arg.hide_short_help(true))
         .mut_arg("command", |arg| arg.hide(true))
+        .disable_help_flag(true)
+        .arg(help.help("Print help; `ossc-agent help COMMAND` has more").display_order(usize::MAX))
         .override_usage(USAGE)
         .help_template("{about-with-newline}\n{before-help}{all-args}{after-help}")
         .before_help(format!("{EXAMPLES}\n\n{main}"))
@@ -161,7 +170,7 @@ fn abridged_options(command: Command) -> Command {
     }
 
     // The subcommands are recognized by an argument that only they have. `download` takes its model as the positional
-    // argument `source`, so its `-h` omits `--from`.
+    // argument `source`, so its `--help` omits `--from`.
     let is_download = has_argument(&command, "source");
     // The short help of `run` shows `--on-disk`, so it also shows the opposite option, `--in-memory`.
     let is_run = has_argument(&command, "on_disk");
@@ -176,7 +185,7 @@ fn abridged_options(command: Command) -> Command {
     })
 }
 
-/// Decides where an option appears: with a short text in `-h`, only in `--help`, or in neither.
+/// Decides where an option appears: with a short text in `--help`, only in `ossc-agent help`, or in neither.
 fn abridged_option(arg: Arg) -> Arg {
     let id = arg.get_id().as_str();
     // `contains` is only a quick first test, and would also match a part of a longer id.
@@ -221,29 +230,38 @@ mod tests {
 
     #[test]
     fn each_short_help_fits_one_screen() {
-        let first = shown("-h");
+        let first = shown("--help");
+        assert_eq!(shown("-h"), first);
         assert!(first.lines().count() <= 24, "{first}");
         assert!(["\n  trace ", "--pid", "--cgroup"].iter().all(|word| first.contains(word)), "{first}");
         for name in MAIN_COMMANDS {
             assert!(first.contains(&format!("\n  {name} ")), "{name}: {first}");
         }
         for below in command().get_subcommands() {
-            let text = shown(&format!("{} -h", below.get_name()));
+            let text = shown(&format!("{} --help", below.get_name()));
             assert!(text.lines().count() <= 30, "{text}");
         }
     }
 
     #[test]
+    fn the_examples_come_first_and_the_agents_options_one_step_further() {
+        let (first, further) = (shown("--help"), shown("help"));
+        assert!(first.lines().nth(3).is_some_and(|line| line.starts_with("  ossc-agent run ")), "{first}");
+        for word in ["--endpoint <", "--pid <", "\nExit status:"] {
+            assert!(!first.contains(word) && further.contains(word), "{word}");
+        }
+    }
+
+    #[test]
     fn the_short_help_of_run_has_both_places_and_no_sidecar() {
-        let text = shown("run -h");
+        let text = shown("run --help");
         assert!(text.contains("--in-memory") && text.contains("--on-disk"), "{text}");
-        assert!(!text.contains("--sidecar") && shown("run --help").contains("--sidecar"), "{text}");
+        assert!(!text.contains("--sidecar") && shown("help run").contains("--sidecar"), "{text}");
     }
 
     #[test]
     fn tuning_and_plumbing_are_in_the_reference_only() {
-        let (long, reference) = (shown("--help"), reference(crate::cli::command()));
-        assert_eq!(shown("help"), long);
+        let (long, reference) = (shown("help"), reference(crate::cli::command()));
         for word in ["--pid <", "--cgroup <", "\n  trace ", "\nPeers:", "\nExit status:"] {
             assert!(long.contains(word) && reference.contains(word), "{word}");
         }
