@@ -358,10 +358,13 @@ fn the_program_has_the_state_and_the_end_that_it_has_alone() -> anyhow::Result<(
 }
 
 #[test]
-fn the_first_command_of_the_readme_prints_one_line_for_its_way_slow() -> anyhow::Result<()> {
+fn the_readmes_command_for_vllm_prints_one_line_for_its_way_slow() -> anyhow::Result<()> {
     let readme = include_str!("../../../README.md");
-    let first =
-        readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent ")).context("no command")?;
+    let first = readme
+        .lines()
+        .map(str::trim)
+        .find(|line| line.starts_with("ossc-agent run vllm "))
+        .context("no command")?;
     let machine = Machine::with_hub(&[])?;
     fs::copy(Build::UnderTest.binary()?, machine.site.scratch_dir().join("ossc-agent"))?;
     let (words, _model) = first.rsplit_once(' ').context("no model")?;

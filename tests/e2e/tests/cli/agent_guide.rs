@@ -263,3 +263,19 @@ fn the_lines_of_the_readmes_with_a_pid_and_a_cgroup_load_the_model_slow() -> any
         Ok(())
     })
 }
+
+#[test]
+fn the_line_of_the_readmes_for_trace_reports_on_the_engine_slow() -> anyhow::Result<()> {
+    run_in_own_thread(|| {
+        let machine = Machine::new()?;
+        fs::create_dir(MODEL_DIR)?;
+        fs::write(Path::new(MODEL_DIR).join("model.safetensors"), vec![1; 1 << 20])?;
+
+        for readme in READMES {
+            let line = blocks(readme, &["ossc-agent trace "])?;
+            let output = machine.shell(&format!("MODEL_DIR={MODEL_DIR}\n{line}"), |_| Ok(()))?;
+            ensure!(output.contains("reading") && output.contains("vllm"), "{output}");
+        }
+        Ok(())
+    })
+}

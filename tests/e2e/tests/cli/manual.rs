@@ -20,9 +20,12 @@ use crate::MIB;
 
 /// Subcommands that end by themselves and need no running agent.
 const RUNNABLE: [&str; 6] = ["run", "download", "verify", "peers", "manifest", "warm"];
-/// Copies the model at the path in its arguments, or else the one that the hub's client finds.
+/// Copies the model at the path in its arguments, or the one in the hub's cache after `-hf`, or else the one that the
+/// hub's client finds.
 const ENGINE: &str = r#"#!/bin/sh -e
 for word; do case $word in "$HOME"/*) model=$word; esac; done
+cached=$HOME/.cache/huggingface/hub/models--org--name
+[ "$1" != -hf ] || model=$cached/snapshots/$(cat "$cached/refs/main")
 find='import sys, huggingface_hub; print(huggingface_hub.snapshot_download(sys.argv[1]))'
 [ "$model" ] || model=$("$PYTHON" -c "$find" "$REPOSITORY")
 [ -d "$model" ] || model=${model%/*}
@@ -34,6 +37,9 @@ cp -L "$model"/* "$HOME/read"
 struct Machine {
     disk: Scratch,
     hub: Origin,
+    /// The hub for llama.cpp, which has a GGUF file.
+    gguf_hub: Origin,
+    modelscope: Origin,
     s3: Origin,
     oss: Origin,
     azure: Origin,
@@ -49,9 +55,12 @@ impl Machine {
             let files = files.map(|(name, size)| ModelFile::synthetic(name, size)).into();
             from_store(store, || Origin::start(Config::default(), files))
         };
+        let gguf = vec![ModelFile::synthetic("model-Q4_K_M.gguf", MIB)];
         let machine = Self {
             disk: Scratch::mounted(FileSystem::Ext4, 256 * MIB)?,
             hub: origin(Dialect::HuggingFace)?,
+            gguf_hub: from_store(Dialect::HuggingFace, || Origin::start(Config::default(), gguf))?,
+            modelscope: origin(Dialect::ModelScope)?,
             s3: origin(Dialect::S3)?,
             oss: origin(Dialect::Oss)?,
             azure: origin(Dialect::Azure)?,
@@ -83,6 +92,7 @@ impl Machine {
     /// Replaces the examples of a page by the servers and paths of the test.
     fn filled_in(&self, line: &str) -> anyhow::Result<String> {
         let mut line = line.replace("s3://my-bucket/qwen3/", &self.s3.path());
+        line = line.replace("s3://my-bucket/qwen3", self.s3.path().trim_end_matches('/'));
         line = line.replace("oss://my-bucket/qwen3/", &self.oss.path());
         line = line.replace("http://minio.example:9000", &self.s3.server().endpoint());
         line = line.replace("oss-cn-hangzhou-internal.aliyuncs.com", &self.oss.server().endpoint());
@@ -93,7 +103,7 @@ impl Machine {
         for (name, value) in [&self.s3, &self.oss, &self.azure].into_iter().flat_map(Origin::environment) {
             line = line.replace(&format!("{name}=..."), &format!("{name}={value}"));
         }
-        for model in ["Qwen/Qwen3-8B", "openai-community/gpt2"] {
+        for model in ["Qwen/Qwen3-8B", "openai-community/gpt2", "ggml-org/gemma-3-1b-it-GGUF"] {
             line = line.replace(model, REPOSITORY);
         }
         // The page on downloads has filled this directory.
@@ -108,6 +118,8 @@ impl Machine {
     fn follow(&mut self, page: &str) -> anyhow::Result<usize> {
         let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page))?;
         let blocks = text.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+        // `agent_guide.rs` runs the blocks that set up an agent.
+        let blocks = blocks.filter(|block| !block.contains("HTTP_SOURCE_IP="));
         let mut count = 0;
         for line in blocks.collect::<String>().replace("\\\n", " ").lines() {
             let words: Vec<_> = line.split_whitespace().collect();
@@ -136,7 +148,11 @@ impl Machine {
         shell.env_clear().env("HOME", self.home()).env("OSSC_STATE_DIR", self.disk.path().join("state"));
         shell.env("PATH", format!("{}:/usr/bin:/bin", self.programs().display()));
         shell.env("PYTHON", python::interpreter()?).env("REPOSITORY", REPOSITORY);
-        shell.envs(self.hub.environment().into_iter().filter(|(name, _)| name.starts_with("HF_")));
+        let hub = if line.contains(" -hf ") { &self.gguf_hub } else { &self.hub };
+        shell.envs(hub.environment().into_iter().filter(|(name, _)| name.starts_with("HF_")));
+        shell.envs(
+            self.modelscope.environment().into_iter().filter(|(name, _)| name.starts_with("MODELSCOPE_")),
+        );
         shell.envs(self.registry.environment().into_iter().filter(|(name, _)| name.starts_with("DOCKER_")));
         shell.env("HF_HUB_DISABLE_XET", "1").env("AWS_EC2_METADATA_DISABLED", "true");
         // A page that sets no endpoint must not reach AWS.
@@ -147,13 +163,32 @@ impl Machine {
         if line.starts_with("ossc-agent run") {
             wait_for_run_helpers(&self.home())?;
             let read = self.home().join("read");
-            for (file, target) in self.hub.files().iter().zip(self.hub.targets(&read)) {
+            for (file, target) in hub.files().iter().zip(hub.targets(&read)) {
                 target.verify_file(file.size)?;
             }
             fs::remove_dir_all(read)?;
+            let has_url = line.contains("serve s3://");
+            ensure!(
+                !has_url || self.home().join(".cache/ossc/models").exists(),
+                "the URL was not loaded: {log}"
+            );
         }
         Ok(())
     }
+}
+
+#[test]
+fn the_commands_of_the_readmes_work_slow() -> anyhow::Result<()> {
+    for readme in ["README.md", "README.zh-CN.md"] {
+        let mut machine = Machine::new()?;
+        // The first screen assumes a shell in which the `aws` command works.
+        let keys = "export AWS_ACCESS_KEY_ID=... AWS_SECRET_ACCESS_KEY=... AWS_ENDPOINT_URL=http://minio.example:9000\n";
+        machine.exports = machine.filled_in(keys)?;
+
+        let count = machine.follow(readme)?;
+        ensure!(count >= 5, "{readme} has only {count} commands");
+    }
+    Ok(())
 }
 
 #[test]

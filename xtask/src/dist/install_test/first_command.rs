@@ -1,4 +1,4 @@
-//! Runs the first command of the README in the container, as an ordinary user.
+//! Runs the README's first command for vLLM in the container, as an ordinary user.
 //!
 //! A script stands for vLLM: it waits for the blob of the weights in the cache of the hub's client, and prints its hash.
 //! `run` leaves the links of the snapshot to that client.
@@ -20,8 +20,8 @@ const WEIGHTS: &str = "model.safetensors";
 
 pub(super) fn test_first_command(container: &Container, weights: &Path) -> Result<()> {
     let readme = fs::read_to_string(cmd::root().join("README.md")).context("cannot read README.md")?;
-    let line = readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent "));
-    let line = line.context("README.md has no command of ossc-agent")?;
+    let line = readme.lines().map(str::trim).find(|line| line.starts_with("ossc-agent run vllm "));
+    let line = line.context("README.md has no command for vLLM")?;
     let repository = line.rsplit(' ').next().unwrap_or_default();
     let files = tempfile::tempdir().context("cannot create a directory for the repository")?;
     fs::copy(weights, files.path().join(WEIGHTS)).context("cannot copy the weights")?;
