@@ -350,7 +350,7 @@ impl Client {
     /// source.
     fn source(&self) -> Result<&dyn HttpSource> {
         let first = self.sources.first().and_then(|located| located.source.http());
-        first.ok_or_else(|| Error::NoObject { target: "the model".to_owned() })
+        first.ok_or_else(|| Error::NoObject { target: "the model".to_owned(), key: String::new() })
     }
 
     /// Sends a single request for the repository to a hub, and returns the error if the hub is limiting requests.
@@ -435,7 +435,7 @@ async fn list_source(
     let (listed, excluded) = located.source.list(&located.filter).await?;
     if listed.is_empty() {
         let key_start = format!("{}{}", located.prefix, located.filter.name_start);
-        return Err(Error::NoObject { target: located.source.url(&key_start) });
+        return Err(Error::NoObject { target: located.source.url(&key_start), key: key_start });
     }
     Ok((listed, excluded))
 }

@@ -81,9 +81,9 @@ pub enum Error {
     /// A tar layer has more entries, or larger headers, than the client accepts.
     #[error("cannot use the listing of {target}: {reason}")]
     LayerTooLarge { target: String, reason: String },
-    /// The URL of the model matches no object.
-    #[error("{target} matches no object; hint: {}", hint(target))]
-    NoObject { target: String },
+    /// The URL of the model matches no object. `key` is its part after the bucket or repository.
+    #[error("{target} matches no object{}", explain_absence(target, key))]
+    NoObject { target: String, key: String },
 }
 
 impl From<CredentialsError> for Error {
@@ -253,17 +253,18 @@ impl Error {
     }
 }
 
-/// Returns the hint for a URL that matches no object. The hint names the mistake that the URL's form suggests.
-fn hint(target: &str) -> &'static str {
-    if target.starts_with("file:") {
+/// Ends the message about a URL that matches no object, with the mistake that the URL's form suggests.
+fn explain_absence(target: &str, key: &str) -> String {
+    let advice = if target.starts_with("file:") {
         "the folder is empty, so check that the share is mounted"
-    } else if target.ends_with('*') {
-        "check bucket and prefix; write only the folder, and select files with --include"
-    } else if target.contains('%') {
+    } else if let Some(part) = crate::unsupported::part_of(key) {
+        return format!(", and {part}");
+    } else if key.contains('%') {
         "check bucket and prefix; write the path without percent-encoding such as %20"
     } else {
         "check bucket and prefix"
-    }
+    };
+    format!("; hint: {advice}")
 }
 
 /// A credential source, such as a file or a token service, returned no usable keys.

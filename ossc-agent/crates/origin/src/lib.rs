@@ -43,6 +43,7 @@ mod sign;
 mod source;
 mod sources;
 mod sparse;
+mod unsupported;
 mod xet;
 
 #[cfg(test)]
@@ -70,6 +71,7 @@ pub use self::series::Series;
 pub use self::settings::{SettingError, Settings, Variables};
 pub use self::sources::{AZURE, DIRECTORY, HUGGING_FACE, KINDS, MODELSCOPE, OSS, S3, parse_url};
 pub use self::sparse::SparseFile;
+pub use self::unsupported::has_signature;
 pub use self::xet::Xet;
 pub use ossc_http::dial::DialStats;
 pub use ossc_http::proxy_variables::ProxyVariables;

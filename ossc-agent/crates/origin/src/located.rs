@@ -112,5 +112,6 @@ impl LocatedSource {
 
 /// Returns the source that listed an object.
 pub(crate) fn source_of<'a>(sources: &'a Sources, object: &Object) -> Result<&'a Arc<LocatedSource>> {
-    sources.get(usize::from(object.source.0)).ok_or_else(|| Error::NoObject { target: object.key.clone() })
+    let absent = || Error::NoObject { target: object.key.clone(), key: String::new() };
+    sources.get(usize::from(object.source.0)).ok_or_else(absent)
 }

@@ -25,7 +25,8 @@ use self::oci::OCI;
 pub use self::oss::OSS;
 pub use self::s3::S3;
 use super::config::Kind;
-use super::location::Location;
+use super::location::{Location, WebAddress};
+use super::unsupported;
 
 /// All kinds. A URL belongs to the first kind that recognizes it.
 pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &OCI, &DIRECTORY];
@@ -35,5 +36,18 @@ pub static KINDS: &[&Kind] = &[&OSS, &S3, &AZURE, &HUGGING_FACE, &MODELSCOPE, &O
 /// The inner error says why a recognized URL is invalid.
 #[must_use]
 pub fn parse_url(text: &str) -> Option<(&'static Kind, Result<Location, &'static str>)> {
-    KINDS.iter().find_map(|kind| Some((*kind, (kind.parse_url)(text)?)))
+    let (kind, parsed) = KINDS.iter().find_map(|kind| Some((*kind, (kind.parse_url)(text)?)))?;
+    Some((kind, parsed.map_err(|why| unsupported_end(kind, text).unwrap_or(why))))
+}
+
+/// Explains a query, fragment or wildcard without which the URL would be valid.
+fn unsupported_end(kind: &Kind, text: &str) -> Option<&'static str> {
+    // A web address may have a query, so its parser knows better what is wrong.
+    if WebAddress::parse(text).is_some() {
+        return None;
+    }
+
+    let (start, end) = text.split_at(text.find(['?', '#', '*'])?);
+    (kind.parse_url)(start)?.ok()?;
+    if unsupported::has_signature(end) { None } else { unsupported::part_of(end) }
 }

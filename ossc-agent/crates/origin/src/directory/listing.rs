@@ -190,6 +190,9 @@ impl Directory {
         // If permission was denied, say which user tried to read the file. `roots` is set only when the files are read
         // on behalf of a Kubernetes pod.
         let advice = match self.access.user {
+            _ if source.kind() == io::ErrorKind::NotFound && key == self.prefix => {
+                crate::unsupported::part_of(key).map(|part| format!(", and {part}")).unwrap_or_default()
+            }
             _ if source.kind() != io::ErrorKind::PermissionDenied => String::new(),
             _ if self.access.roots.is_some() => " as user 65534 (used for all pods)".to_owned(),
             Some((user, _)) => format!(" as user {user} (the caller of sudo)"),

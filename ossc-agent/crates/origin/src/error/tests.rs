@@ -129,7 +129,7 @@ fn error_advice_names_the_setting_to_change() {
         assert!(error.to_string().contains(words), "{error}");
         assert!(!error.to_string().contains("OSS_REGION"), "{error}");
     }
-    let error = Error::NoObject { target: "oss://b/a%20b/".to_owned() };
+    let error = Error::NoObject { target: "oss://b/a%20b/".to_owned(), key: "a%20b/".to_owned() };
     assert!(error.to_string().contains("percent-encoding such as %20"), "{error}");
 }
 

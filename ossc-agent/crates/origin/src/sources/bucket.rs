@@ -12,6 +12,7 @@ use crate::credentials::source::CredentialSource;
 use crate::error::Error;
 use crate::location::{Location, Parsed};
 use crate::provider::Reaction;
+use crate::unsupported::has_signature;
 
 /// Suggests what the user can do about an error. Returns `None` if there is no advice.
 ///
@@ -77,7 +78,20 @@ pub(crate) fn after_scheme(rest: &str) -> Parsed {
 /// Validates the bucket and the prefix of a parsed location. An error of the parser is passed through.
 pub(crate) fn checked(location: Parsed, check_bucket: NameCheck) -> Parsed {
     let location = location?;
+    if let Some((_, after_colon)) = location.bucket.split_once(':') {
+        return Err(if after_colon.parse::<u16>().is_ok() {
+            "a host and port are not supported here; hint: pass the server as --endpoint"
+        } else {
+            "a login is not supported here; hint: put the keys into the store's variables"
+        });
+    }
     check_bucket(&location.bucket)?;
+    // As part of a key, the signature would appear in messages.
+    if has_signature(&location.prefix) {
+        return Err(
+            "a query with a signature is not supported here; hint: put keys into the store's variables",
+        );
+    }
     if location.prefix.starts_with('/') {
         return Err("there is a second slash after the bucket");
     }

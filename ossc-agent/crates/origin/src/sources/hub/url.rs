@@ -3,6 +3,7 @@
 //! Users write `SCHEME://ORG/NAME`, or paste the address of a model's web page. This module does no I/O.
 
 use crate::location::{Location, Parsed, decode};
+use crate::unsupported::{QUERY, has_query};
 
 /// Maximum length of a repository's name (`huggingface_hub/utils/_validators.py`).
 const MAX_REPOSITORY_LEN: usize = 96;
@@ -29,6 +30,9 @@ pub(crate) fn parse(text: &str, schemes: &[&str], hosts: &[(&str, Option<&str>)]
 
 /// Parses `[models/]ORG/NAME[@REVISION][/PATH]`, the form that huggingface_hub uses.
 fn parse_short(text: &str) -> Parsed {
+    if has_query(text) {
+        return Err(QUERY);
+    }
     let text = text.trim_matches('/');
     refuse_other_kinds(text)?;
     let text = text.trim_prefix("models/");
@@ -57,6 +61,10 @@ fn parse_short(text: &str) -> Parsed {
 /// Parses the path of a model's web page, such as `ORG/NAME` or `ORG/NAME/tree/REVISION/PATH`. On ModelScope, the path
 /// begins with `models/`.
 fn parse_page(path: &str) -> Parsed {
+    // Other parameters of a page, such as `download=true`, do not change which files are meant.
+    if path.split_once('?').is_some_and(|(_, query)| query.to_ascii_lowercase().contains("revision=")) {
+        return Err(QUERY);
+    }
     let path = path.split(['?', '#']).next().unwrap_or(path).trim_matches('/');
     refuse_other_kinds(path)?;
     let path = path.trim_prefix("models/");
