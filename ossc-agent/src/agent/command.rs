@@ -10,6 +10,7 @@
 //! The agent observes the program's file accesses with the [probes](ossc_bpf), but does not wait until these are
 //! attached. Until then, only the [gate](ossc_gate) reports the accesses to incomplete files.
 
+use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -84,7 +85,10 @@ impl<'a> LoadCommand<'a> {
         }
         self.is_start_pending = false;
 
-        self.child = self.start(watch).map_err(|source| {
+        // A launcher finds the paths itself, and an inherited program has them.
+        let is_own_start = self.launcher.is_none() && self.inherited.is_none();
+        let command = if is_own_start { self.config.command_to_start()? } else { Vec::new() };
+        self.child = self.start(&command, watch).map_err(|source| {
             let program = self.config.command.first().map(|word| word.to_string_lossy().into_owned());
             Error::Command { program: program.unwrap_or_default(), source }
         })?;
@@ -92,7 +96,11 @@ impl<'a> LoadCommand<'a> {
     }
 
     /// Starts the program, asks the launcher to start it, or resumes waiting for it after a restart of the agent.
-    fn start(&self, watch: impl FnOnce(u32) + Send) -> io::Result<Option<ChildProcess>> {
+    fn start(
+        &self,
+        command: &[OsString],
+        watch: impl FnOnce(u32) + Send,
+    ) -> io::Result<Option<ChildProcess>> {
         if is_started_by_run(self.config) && self.inherited.is_none() {
             FirstLine::Gate { bytes: self.missing }.log(self.config);
         }
@@ -122,7 +130,7 @@ impl<'a> LoadCommand<'a> {
                 // them.
                 dependents::adopt_orphans();
                 ChildProcess::start(
-                    &self.config.command,
+                    command,
                     &self.config.run.variables,
                     &agent_only_variables(self.config),
                     on_death,

@@ -168,6 +168,7 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
         Error::Origin(Origin::Transport { .. } | Origin::Stalled { .. }) | Error::ListingTimeout { .. } => 6,
         Error::Origin(Origin::Service(error)) if error.is_from_proxy() => 6,
         Error::Origin(Origin::Setting { .. } | Origin::Tls(TlsError::CaFile { .. } | TlsError::NoRoots))
+        | Error::NoGgufModel { .. }
         | Error::Peer(_) => 2,
         Error::Origin(_) | Error::VersionChanged { .. } | Error::VolumeChanged { .. } => 3,
         Error::ModelDir(_)

@@ -17,7 +17,7 @@ use self::status::{report, report_outcome};
 use super::agent_options::agent_options;
 use super::exit::{self, Exit};
 use super::logging;
-use super::message::print_message;
+use super::message::{print_hint, print_message};
 use crate::agent::{self, Error, FromLauncher, ListenFds};
 use crate::run::caller::{self, Caller};
 use crate::run::choice::Privileges;
@@ -175,9 +175,9 @@ impl Run {
 }
 
 /// The variables of this process. `OSS_PATH` is ignored if it is a local path, because unrelated programs use a variable
-/// of that name too.
+/// of that name too. So is the `MODEL_DIR` of another `run`.
 fn environment() -> Environment {
-    Environment::from_process().without_foreign_source()
+    Environment::from_process().without_foreign_source().without_cache_folder()
 }
 
 /// Starts the helper process that prefetches the program's own files, such as its libraries. The helper also runs for a
@@ -211,20 +211,25 @@ fn take_over_from_sidecar(environment: &Environment) {
 }
 
 /// Whether an error in the settings keeps the program from starting. It does if the user has explicitly configured a
-/// source, because the user has to correct that setting.
+/// source, because the user has to correct that setting, and if the engine would fail on a URL.
 fn ends_command(error: &ossc_config::Error, flags: &Flags, environment: &Environment) -> bool {
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
-    names_source && !error.is_no_model()
+    (names_source && !error.is_no_model()) || ossc_engines::has_unreadable_url(flags, environment)
 }
 
 /// Handles an error in the settings by starting the program as it was typed, unless the error ends the command.
 fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
+    let container_line = container::line_with_ossc(&caller::arguments(), &flags.command, environment);
     if ends_command(&error, flags, environment) {
-        return exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
+        let exit = exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
+        if let Some(line) = container_line {
+            print_hint(format_args!("to start ossc in the container: {line}"));
+        }
+        return exit;
     }
 
-    let reason = match container::line_with_ossc(&caller::arguments(), &flags.command, environment) {
+    let reason = match container_line {
         Some(line) => format!("it runs in a container; hint: to start ossc in there: {line}"),
         None => error_chain(&error),
     };

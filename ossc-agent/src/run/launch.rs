@@ -93,7 +93,9 @@ impl Launcher<'_> {
         for model_index in (1..model.config.run.model_count).rev() {
             let mut further = Model::read(&Flags { model_index, ..flags.clone() }, self.environment)?;
             match self.provide(&mut further, Means::for_further_model())? {
-                Next::Execute(_) if further.config.run.is_companion => flags.command = further.config.command,
+                Next::Execute(_) if further.config.run.is_companion => {
+                    flags.command = further.config.command_to_start()?
+                }
                 Next::Execute(_) | Next::ExecuteAlone => {}
                 Next::Exit(outcome) => return Ok(outcome),
             }
@@ -107,11 +109,10 @@ impl Launcher<'_> {
         let means =
             Means { privileges, ld_preload: self.ld_preload, agent_options: &self.agent_options, no_agent };
         match self.provide(&mut model, means)? {
-            Next::Execute(variables) => Err(self.execute_with_model(&model, variables)),
-            Next::ExecuteAlone => {
-                let Config { command, run, .. } = &model.config;
-                Err(execute(run.command_with_url.as_ref().unwrap_or(command), Vec::new()))
+            Next::Execute(variables) => {
+                Err(self.execute_with_model(&model, &model.config.command_to_start()?, variables))
             }
+            Next::ExecuteAlone => Err(execute(&model.config.command, Vec::new())),
             Next::Exit(outcome) => Ok(outcome),
         }
     }
@@ -205,7 +206,7 @@ impl Launcher<'_> {
     }
 
     /// Begins the phases that accompany the program, and becomes the program. Returns only if that fails.
-    fn execute_with_model(&self, model: &Model, mut variables: Variables) -> Error {
+    fn execute_with_model(&self, model: &Model, command: &[OsString], mut variables: Variables) -> Error {
         let config = &model.config;
         serve::begin(model, &self.loader);
         self.start_timer(config);
@@ -218,7 +219,7 @@ impl Launcher<'_> {
         if serve::is_wanted(config) || config.run.is_ray_node {
             variables.push(program::mark(self.loader.program()));
         }
-        execute(&config.command, variables)
+        execute(command, variables)
     }
 
     /// Lets the loader log how long the program takes to become ready.
@@ -245,7 +246,7 @@ pub(super) fn survey(
 
 /// Whether the program can get its model without ossc: through a hub's client, or from the URL in its command.
 fn is_load_optional(config: &Config) -> bool {
-    config.hub_client() != HubClient::None || config.run.command_with_url.is_some()
+    config.hub_client() != HubClient::None || config.run.can_read_url
 }
 
 /// Whether the program must not be left to fetch its URL, because the start is offline. The URL of an adapter is the

@@ -82,6 +82,14 @@ impl Environment {
         }
     }
 
+    /// Removes `MODEL_DIR` if it names a version in ossc's cache, as `run` sets it for its program. If that program
+    /// starts another `run`, the second model must not replace the first.
+    #[must_use]
+    pub fn without_cache_folder(self) -> Self {
+        let is_in_cache = |folder: &str| Path::new(folder).with_added_extension("version").is_file();
+        if self.get("MODEL_DIR").is_some_and(is_in_cache) { self.without("MODEL_DIR") } else { self }
+    }
+
     /// The home directory of this process's user. Falls back to the account database, because system services have no
     /// HOME variable.
     #[must_use]

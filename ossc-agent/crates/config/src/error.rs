@@ -35,6 +35,15 @@ pub enum Error {
     /// the engine use ossc's download.
     #[error("no model to load: {reason}; the engine reads its URL itself")]
     LeftToEngine { reason: String },
+    /// The program to start is an engine that would fail on a URL in its command.
+    #[error(
+        "cannot start {}: the engine cannot read this URL itself, and gets no local copy: {}",
+        .0.argument, .0.reason
+    )]
+    Unreadable(crate::Unreadable),
+    /// An engine needs one GGUF model, and was given the URL of a folder that has none or several.
+    #[error("{url} {choices}")]
+    NoGgufModel { url: String, choices: ossc_formats::gguf::Choices },
     /// A model's name lacks a prefix such as `hf://`, so it is unclear which hub has the model.
     #[error(
         "'{name}' does not name its hub; hint: write hf://{name} for Hugging Face, as in `ossc-agent download \

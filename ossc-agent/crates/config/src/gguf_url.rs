@@ -3,36 +3,8 @@
 //! A large model is split into a series of files, from `NAME-00001-of-00015.gguf` to `NAME-00015-of-00015.gguf`. The user
 //! names only the first file, and the engine opens the others in the same folder. So ossc must download them all.
 
-use crate::source_url;
-use ossc_formats::gguf::{EXTENSION, PartNames};
+use ossc_formats::gguf::PartNames;
 use ossc_origin::Series;
-
-/// The URL of a GGUF file.
-#[derive(Clone, serde::Serialize, serde::Deserialize)]
-pub struct GgufUrl {
-    /// The file's name, without its folder.
-    pub(crate) name: String,
-    /// The URL of the file's folder.
-    ///
-    /// This is `None` if the URL pins one version of the file, because the folder may now hold another version.
-    pub(crate) folder: Option<String>,
-}
-
-impl GgufUrl {
-    /// Parses a URL. Returns `None` unless the URL names a GGUF file.
-    #[must_use]
-    pub fn parse(url: &str) -> Option<Self> {
-        let location = source_url::parse(url).ok()?.location;
-        let name = location.prefix.rsplit('/').next()?.to_owned();
-        if !name.ends_with(EXTENSION) {
-            return None;
-        }
-
-        let is_pinned = location.revision.is_some();
-        let folder = if is_pinned { None } else { Some(source_url::folder_of(url)) };
-        Some(Self { name, folder })
-    }
-}
 
 /// The names of the files of a split model.
 struct SeriesNames {
@@ -52,8 +24,6 @@ impl SeriesNames {
 }
 
 /// If `source` is one file of a split GGUF model, returns the source of that whole model.
-///
-/// `ossc-agent run` downloads the returned source, and `ossc-agent verify` compares the local copy with it.
 #[must_use]
 pub fn whole_series(source: &ossc_origin::SourceConfig) -> Option<ossc_origin::SourceConfig> {
     // Cut off the file's name, and keep everything up to and including the last slash.
@@ -101,18 +71,5 @@ mod tests {
             assert_eq!(ossc_origin::matches_any(&series, [name].into_iter()), is_part, "{name}");
         }
         assert_eq!(pattern("m-1-of-2.gguf"), None);
-    }
-
-    #[test]
-    fn the_folder_keeps_the_signature_of_its_file() {
-        for (url, name, folder) in [
-            ("oss://abc/m.gguf", "m.gguf", "oss://abc/"),
-            ("oss://abc/x?/m.gguf", "m.gguf", "oss://abc/x?/"),
-            ("file:///x/a%20b.gguf", "a b.gguf", "file:///x/"),
-            ("az://abc/x/m.gguf?sv=1&sig=a/b", "m.gguf", "az://abc/x/?sv=1&sig=a/b"),
-        ] {
-            let found = GgufUrl::parse(url).unwrap();
-            assert_eq!((found.name.as_str(), found.folder.as_deref()), (name, Some(folder)));
-        }
     }
 }

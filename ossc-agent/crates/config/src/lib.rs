@@ -22,6 +22,7 @@ mod gguf_url;
 mod hub;
 mod keys;
 mod layer;
+mod local_command;
 mod merge;
 mod model_settings;
 mod paths;
@@ -41,12 +42,13 @@ mod values;
 pub use env::Environment;
 pub use error::Error;
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
-pub use gguf_url::{GgufUrl, whole_series};
+pub use gguf_url::whole_series;
+pub use local_command::{LocalCommand, LocalCopy, PATH_MARK, Word};
 pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
 };
-pub use program::{CommandReading, LocalCopy, NamedModel, NoModel, Nodes, PATH_MARK, Preload, Program, Word};
+pub use program::{CommandReading, NamedModel, NoModel, Nodes, Preload, Program, Unreadable};
 #[cfg(test)]
 use resolve::resolve;
 pub use resolve::{

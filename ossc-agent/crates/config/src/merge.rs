@@ -20,9 +20,9 @@ use super::config_file::{keep_machine_keys, remove_placeholders, set, take};
 use super::flags::VARIABLES;
 use super::keys::Object;
 use super::layer::Layer;
-use super::program::{CommandReading, LocalCopy, NamedModel, NoModel, Program};
+use super::program::{CommandReading, NamedModel, NoModel, Program, Unreadable};
 use super::source_url::{self, SourceUrl};
-use super::{ChosenVersion, Environment, Error, Flags, Subcommand, Volume, keys, values};
+use super::{ChosenVersion, Environment, Error, Flags, LocalCopy, Subcommand, Volume, Weights, keys, values};
 use ossc_base::env_vars;
 use ossc_origin::OSS;
 
@@ -60,6 +60,8 @@ pub(super) struct Merged {
     pub(super) named_by: Option<String>,
     /// What is known about the program that `run` starts.
     pub(super) program: Program,
+    /// The weights that the engine reads, if its command repeats the URL of the settings.
+    pub(super) source_weights: Option<Weights>,
     /// The status page's address from the configuration file, if the address is meant for the node's service and not
     /// for this command (see `is_beside_service`). Only an agent, ossc's privileged loading process, may listen on it.
     pub(super) service_http: Option<String>,
@@ -76,7 +78,11 @@ pub(super) fn merge(
     path: &Path,
 ) -> Result<Merged, Error> {
     let urls = given_urls(flags, env);
-    let CommandReading { program, models: named, companions } = reading;
+    let CommandReading { program, models: named, companions, source_copy, unreadable } = reading;
+    if let Some(unreadable) = unreadable {
+        return Err(Error::Unreadable(unreadable));
+    }
+    let program = Program { source_copy, ..program };
 
     let names_hub_model = match &named {
         Ok(_) => true,
@@ -149,7 +155,7 @@ fn adapt_to_copy(settings: &mut Flags, copy: &LocalCopy) {
     }
     // The include and exclude patterns are also meant for the main model. A URL that names a file needs no patterns,
     // because the URL already selects what to load.
-    if copy.is_companion || copy.file.is_some() {
+    if copy.is_companion || copy.url.as_deref().is_some_and(source_url::is_gguf_file) {
         settings.include.clear();
         settings.exclude.clear();
     }
@@ -177,6 +183,22 @@ fn prepare_file(file: &mut Object, flags: &Flags, is_for_hub: bool) {
 }
 
 impl Merged {
+    /// Whether the program of `run` gets a folder of the user's cache, because the settings name a URL and no folder.
+    pub(super) fn has_source_in_cache(&self, flags: &Flags) -> bool {
+        let is_one_store =
+            self.further.is_empty() && !self.settings.from.iter().any(|url| source_url::is_hub_url(url));
+        let can_use_folder = flags.subcommand.is_run() && self.program.source_copy.is_some();
+        is_one_store && can_use_folder && self.settings.model_dir.is_none()
+    }
+
+    /// The weights to load for a program that gets a folder in place of a URL. `None` if the settings name the folder.
+    pub(super) fn weights_for_folder(&self, flags: &Flags) -> Option<Weights> {
+        if self.program.local_copy.is_some() {
+            return Some(self.program.weights.clone());
+        }
+        self.has_source_in_cache(flags).then(|| self.source_weights.clone().unwrap_or(Weights::All))
+    }
+
     /// Selects the model number `flags.model_index`, and returns the URLs of its sources.
     ///
     /// The main models are numbered first. They are the `urls` from the settings or, without such URLs, the models that
@@ -212,24 +234,36 @@ impl Merged {
         }
         if is_named_by_command {
             let named = named.map_err(|error| no_model_error(error, &flags.command))?;
-            return Ok(self.use_named(selected_model(named, flags)?));
-        }
-        if are_separate_models {
-            return Ok(vec![selected_model(urls, flags)?]);
+            let model = selected_model(named, flags)?;
+            if model.local_copy.is_some() && !flags.subcommand.is_run() {
+                let reason = "only `ossc-agent run` takes a URL from the command".to_owned();
+                return Err(no_model_error(NoModel::because(reason), &flags.command));
+            }
+            return Ok(self.use_named(model));
         }
 
-        // The program's command may name the same URL as the settings, or a file in it. Remember that, so that the URL
-        // in the command is later replaced with a path in the loaded model.
-        if let Ok(models) = named
-            && let Some(NamedModel { url: named_url, local_copy: Some(copy), .. }) = models.into_iter().next()
-        {
-            let is_loaded = |named: &str| urls.iter().any(|url| source_url::is_same(url, named));
-            let folder = copy.file.as_ref().and_then(|file| file.folder.as_deref());
-            if is_loaded(&named_url) || folder.is_some_and(is_loaded) {
+        self.adapt_to_sources(&urls, named.ok().and_then(|models| models.into_iter().next()))?;
+        if are_separate_models { Ok(vec![selected_model(urls, flags)?]) } else { Ok(urls) }
+    }
+
+    /// Prepares the program for the `urls` that the settings name. `named` is the model that its engine was given.
+    fn adapt_to_sources(&mut self, urls: &[String], named: Option<NamedModel>) -> Result<(), Error> {
+        let Some(NamedModel { url, argument, weights, local_copy: Some(copy) }) = named else {
+            return Ok(());
+        };
+
+        match urls.iter().find_map(|source| source_url::path_below(&url, source)) {
+            Some(below) => {
                 self.program.source_copy = Some(copy);
+                self.source_weights = below.is_empty().then_some(weights);
+            }
+            None if copy.can_read_url => {}
+            None => {
+                let reason = "the settings name another model; hint: leave out --from, or give it this URL";
+                return Err(Error::Unreadable(Unreadable { argument, reason: reason.to_owned() }));
             }
         }
-        Ok(urls)
+        Ok(())
     }
 
     /// Selects a model that the command names, and returns the URL of its only source.
@@ -237,6 +271,7 @@ impl Merged {
         self.named_by = Some(model.argument);
         self.program.weights = model.weights;
         self.program.local_copy = model.local_copy;
+        self.program.source_copy = None;
         vec![model.url]
     }
 }
@@ -284,7 +319,7 @@ fn advice_for(command: &[OsString]) -> &'static str {
     } else if has_option("--local-dir") {
         "to load a model into a folder, use: ossc-agent download hf://ORG/NAME FOLDER"
     } else {
-        "name one with --from hf://ORG/NAME, or with --from URL --model-dir FOLDER for a program that reads FOLDER"
+        "name one with --from URL, such as s3://BUCKET/PREFIX/ or hf://ORG/NAME"
     }
 }
 

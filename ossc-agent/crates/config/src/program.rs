@@ -3,13 +3,11 @@
 //! The command that ossc starts for the user is called the PROGRAM. It usually starts an inference *engine*, whose
 //! command line may name the model. The crate `engines` reads that command line, and fills in a [`CommandReading`].
 
-use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::ffi::OsString;
 
 use serde::{Deserialize, Serialize};
 
-use crate::Environment;
-use crate::gguf_url::GgufUrl;
+use crate::{Environment, LocalCopy};
 use ossc_spec::{ProgramMemory, Weights};
 
 /// All that the PROGRAM's command line and environment tell.
@@ -21,13 +19,24 @@ pub struct CommandReading {
     /// The *companions* that the command names by a URL. A companion is an additional model: the projector that encodes
     /// images for a multimodal model, a draft model for speculative decoding, or an adapter.
     pub companions: Vec<NamedModel>,
+    /// The command, for paths in place of the URLs that the settings name. `None` if the program could not use a folder
+    /// of this user on this machine.
+    pub source_copy: Option<LocalCopy>,
+    /// Set if the program must not start.
+    pub unreadable: Option<Unreadable>,
 }
 
 impl CommandReading {
     /// The reading for settings that concern no program.
     pub(crate) fn without_program(env: &Environment) -> Self {
         let program = Program { env: env.clone(), ..Program::default() };
-        Self { program, models: Err(NoModel::default()), companions: Vec::new() }
+        Self {
+            program,
+            models: Err(NoModel::default()),
+            companions: Vec::new(),
+            source_copy: None,
+            unreadable: None,
+        }
     }
 }
 
@@ -44,8 +53,7 @@ pub struct Program {
     /// How to rewrite the command, so that it names a local folder in place of a URL. This crate sets it if the command
     /// names the model by an object store URL, and no setting of ossc names a model.
     pub local_copy: Option<LocalCopy>,
-    /// Like `local_copy`, for a command that repeats a URL from the settings. The URL in the command is replaced with
-    /// the folder, but only the settings describe the load.
+    /// Like `local_copy`, if the settings name the model. The command may repeat their URL, or name a path below it.
     pub source_copy: Option<LocalCopy>,
     /// What ossc's `LD_PRELOAD` library can do for the program. Only the process that starts the program needs it.
     #[serde(skip)]
@@ -116,8 +124,8 @@ pub struct NoModel {
     pub reason: String,
     /// True if the command names a model on a hub, but the engine would not read that model from the hub's cache.
     pub is_hub_model: bool,
-    /// Whether the command names a model that only the engine itself can read. No option of ossc would help then, so
-    /// the error gives no advice.
+    /// Whether the command names a URL that must not become a folder. No option of ossc would help then, so the error
+    /// gives no advice.
     pub is_final: bool,
     /// What the user can do, if the general advice does not fit.
     pub advice: Option<String>,
@@ -131,65 +139,11 @@ impl NoModel {
     }
 }
 
-/// A command in which a local path replaces one URL.
-///
-/// The path is not known yet when the command is read, so the words have a placeholder.
-#[derive(Default, Clone, Serialize, Deserialize)]
-pub struct LocalCopy {
-    /// The words of the command. [`Self::command`] fills the path in.
-    pub words: Vec<Word>,
-    /// Set if the URL names a file, for an engine that reads no URL itself. Otherwise the path is a folder.
-    pub file: Option<GgufUrl>,
-    /// Whether the URL names one of [`CommandReading::companions`].
-    pub is_companion: bool,
-    /// Whether the engine could also read the model directly from the original URL.
-    pub can_stream: bool,
-}
-
-impl LocalCopy {
-    /// Returns the command that reads the files in `folder`.
-    #[must_use]
-    pub fn command(&self, folder: &Path) -> Vec<OsString> {
-        let path = match &self.file {
-            Some(file) => folder.join(&file.name),
-            None => folder.to_owned(),
-        };
-        self.words.iter().filter_map(|word| word.fill_in(&path, folder)).collect()
-    }
-}
-
-/// Stands for the local path in a [`Word`]. No argument of a program can contain this character.
-pub const PATH_MARK: &str = "\0";
-
-/// A word of a [`LocalCopy`].
-#[derive(Clone, Serialize, Deserialize)]
-pub enum Word {
-    /// A text, in which [`PATH_MARK`] may stand for the path.
-    Text(String),
-    /// Like `Text`, but the word contains JSON, so the path must be escaped.
-    Json(String),
-    /// An option of a container runtime, such as `--bind=`, that is followed by the folder to mount.
-    Mount(String),
-}
-
-impl Word {
-    /// Replaces the placeholder with `path`, which is in `folder` or is that folder. Returns `None` to drop the word.
-    fn fill_in(&self, path: &Path, folder: &Path) -> Option<OsString> {
-        match self {
-            Self::Text(text) => Some(match text.split_once(PATH_MARK) {
-                Some((head, tail)) => {
-                    OsString::from_iter([OsStr::new(head), path.as_os_str(), OsStr::new(tail)])
-                }
-                None => text.into(),
-            }),
-            Self::Json(text) => {
-                let quoted = |text: &str| serde_json::Value::from(text).to_string();
-                Some(text.replace(&quoted(PATH_MARK), &quoted(&path.to_string_lossy())).into())
-            }
-            // A list of mounts cannot express a comma or a colon in a path. The engine finds such a folder only if the
-            // container mounts it anyway.
-            Self::Mount(_) if folder.to_string_lossy().contains([',', ':']) => None,
-            Self::Mount(option) => Some(OsString::from_iter([OsStr::new(option), folder.as_os_str()])),
-        }
-    }
+/// A URL in an engine's command that the engine cannot read, and that gets no local copy.
+#[derive(Debug)]
+pub struct Unreadable {
+    /// The engine and the URL.
+    pub argument: String,
+    /// Why there is no local copy.
+    pub reason: String,
 }

@@ -27,9 +27,9 @@ use super::merge::{Merged, given_urls, merge};
 use super::program::CommandReading;
 use super::{
     AgentSettings, ChosenVersion, Config, DEFAULT_CONFIG_PATH, DiskCopy, Environment, Error, EvictionLimits,
-    Flags, HubClient, LoadSpec, Log, LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Subcommand,
-    Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths, peers, source, source_url,
-    whole_series,
+    Flags, HubClient, LoadSpec, LocalCommand, Log, LogFormat, LogLevel, OnChange, RunSettings,
+    SecretVariables, Subcommand, Targets, UrlCache, Volume, WaitMode, Weights, config_file, hub, paths,
+    peers, source, source_url, whole_series,
 };
 use ossc_base::text::{CURLY_QUOTES, escape_control, unquote};
 use ossc_base::{BlockSize, ByteSize, Json, env_vars};
@@ -184,7 +184,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             model_count: merged.model_count,
             named_by: merged.named_by.clone(),
             is_companion: program.is_companion(),
-            command_with_url: None,
+            local_command: None,
+            can_read_url: program.local_copy.as_ref().is_some_and(|copy| copy.can_read_url),
             url_cache,
             chosen_version: merged.chosen_version.clone(),
             preload: program.preload,
@@ -204,25 +205,28 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
 
     paths::normalize_all(&mut config, env)?;
 
-    // If the program's command contains the model's URL, replace the URL with the local folder. Use an absolute path,
-    // because a wrapper script may change the working directory before it starts the engine.
-    let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
-    if let Some(copy) = &program.source_copy {
-        // The settings name the model, and the command only repeats its URL.
-        config.command = copy.command(&folder);
-    } else if let Some(copy) = &program.local_copy {
-        // Only the command names the model.
-        let typed = std::mem::replace(&mut config.command, copy.command(&folder));
-        // Keep the command as the user typed it, because the engine may be able to read the URL itself. `copy.file` is
-        // set for an engine that cannot read a URL.
-        config.run.command_with_url = if copy.file.is_none() { Some(typed) } else { None };
-        // Unless `--include` selects the files, download the weights that this engine reads.
-        if config.sources.iter().all(|source| source.include.is_empty()) {
-            config.load.weights = Some(program.weights.clone());
-        }
+    if config.hub_cache.is_none() {
+        give_folder(&mut config, flags, merged);
     }
-
     Ok(config)
+}
+
+/// Lets the program find the model's folder: in place of the model's URLs, and in `MODEL_DIR` if ossc has chosen it.
+fn give_folder(config: &mut Config, flags: &Flags, merged: &Merged) {
+    let Merged { settings, further, program, .. } = merged;
+    let Some(copy) = program.local_copy.clone().or(program.source_copy.clone()) else { return };
+
+    let folder = std::path::absolute(&config.files.model_dir).unwrap_or(config.files.model_dir.clone());
+    if merged.has_source_in_cache(flags) {
+        config.run.variables.push(("MODEL_DIR", folder.clone().into()));
+    }
+    let sources = std::iter::once(settings).chain(further).flat_map(|source| source.from.clone()).collect();
+    config.run.local_command = Some(LocalCommand { copy, sources, folder });
+
+    // Unless `--include` selects the files, download the weights that this program reads.
+    if config.sources.iter().all(|source| source.include.is_empty()) {
+        config.load.weights = merged.weights_for_folder(flags);
+    }
 }
 
 /// Returns a `setting` with a listening address for the first model, and `None` for the other models.
@@ -253,10 +257,11 @@ fn place_model(
     engine_env: &Environment,
 ) -> Result<Placement, Error> {
     let Merged { settings, program, .. } = merged;
-    // The user's cache is used if the program's command names the model by a URL (`local_copy`). `download --cache`
-    // uses it too (`flags.in_cache`), for a single source that is not a hub.
+    // The user's cache is used if the program gets a folder in place of a URL. `download --cache` uses it too
+    // (`flags.in_cache`), for a single source that is not a hub.
+    let program_weights = merged.weights_for_folder(flags);
     let in_cache =
-        program.local_copy.is_some() || (flags.in_cache && matches!(sources, [source] if !source.is_hub()));
+        program_weights.is_some() || (flags.in_cache && matches!(sources, [source] if !source.is_hub()));
 
     // A download never uses the directory of the node's service.
     if flags.subcommand == Subcommand::Download && !in_cache {
@@ -280,9 +285,8 @@ fn place_model(
 
         // The cache has a directory for each selection of files. `download --cache` does not know the engine, so it
         // selects either all files or the files that the common engines read.
-        let download_weights = if flags.all_files { &Weights::All } else { &UrlCache::WEIGHTS };
-        let weights = if flags.in_cache { download_weights } else { &program.weights };
-        let url_cache = UrlCache::of(source, weights, engine_env)?;
+        let download_weights = if flags.all_files { Weights::All } else { UrlCache::WEIGHTS };
+        let url_cache = UrlCache::of(source, &program_weights.unwrap_or(download_weights), engine_env)?;
         let model_dir = Some(url_cache.folder.clone());
         return Ok(Placement { model_dir, chosen: None, url_cache: Some(url_cache) });
     }
@@ -335,13 +339,15 @@ fn load_spec(
     let mut sources: Vec<_> =
         std::iter::once(settings).chain(further).map(check_source).collect::<Result<_, _>>()?;
 
-    // The engine is given one file of a split model, and opens the other files in the same folder. So load them all.
-    let names_file = program.local_copy.as_ref().is_some_and(|copy| copy.file.is_some());
-    if names_file
+    // An engine is given one file of a split model, and opens the other files in the same folder. So whatever is meant
+    // for an engine has them all. A plain download copies the one object, as `cp` does.
+    if (flags.subcommand.is_run() || flags.in_cache)
         && let [source] = &mut sources[..]
+        && !source.is_hub()
         && let Some(series) = whole_series(source)
     {
-        if source.revision.is_some() {
+        // The tag of an image covers all parts.
+        if source.revision.is_some() && !source.kind.has_layers {
             return Err(Error::PinnedPart { url: source.url() });
         }
         *source = series;
@@ -374,7 +380,10 @@ fn load_spec(
             folder: env.get(env_vars::internal::OSSC_VOLUME_FOLDER).map(str::to_owned),
         }),
         program_memory: ProgramMemory {
-            can_stream: program.local_copy.as_ref().is_some_and(|copy| copy.can_stream),
+            can_stream: program
+                .local_copy
+                .as_ref()
+                .is_some_and(|copy| copy.can_read_url && !copy.is_companion),
             ..program.memory.clone()
         },
         keep_edited: settings.keep_edited,

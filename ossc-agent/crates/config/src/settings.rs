@@ -36,7 +36,7 @@ pub struct Config {
     pub agent: AgentSettings,
     /// What `run` has learned from the program's command line.
     pub run: RunSettings,
-    /// Program to start once the files are visible; empty = none.
+    /// Program to start once the files are visible, as the user typed it; empty = none.
     pub command: Vec<OsString>,
     /// Log settings.
     pub log: Log,
@@ -91,14 +91,11 @@ pub struct RunSettings {
     pub named_by: Option<String>,
     /// Whether this model only accompanies the main model, and the command names it by a URL. Examples are a LoRA
     /// adapter, a draft model and the projector of a vision model.
-    ///
-    /// In [`Config::command`], only this URL is then replaced with a local path.
     pub is_companion: bool,
-    /// The command as the user typed it, with the model's URL.
-    ///
-    /// It is set only if [`Config::command`] has a local path in place of the URL, and if the inference engine may be
-    /// able to read the URL itself.
-    pub command_with_url: Option<Vec<OsString>>,
+    /// How [`Config::command_to_start`] puts paths into the command.
+    pub local_command: Option<crate::LocalCommand>,
+    /// Whether only the command names the model, by a URL that the engine can read itself if ossc fails.
+    pub can_read_url: bool,
     /// The URL's place in the user's cache, which has a directory for each version of the model. It is set only until
     /// `run` has chosen a version.
     pub url_cache: Option<crate::UrlCache>,
@@ -223,6 +220,15 @@ impl Deref for Config {
 }
 
 impl Config {
+    /// The program's command, with local paths in place of the model's URLs. The model's files must be visible.
+    ///
+    /// # Errors
+    /// If the engine needs one GGUF model, and its folder has none or several.
+    pub fn command_to_start(&self) -> Result<Vec<OsString>, crate::Error> {
+        let with_paths = self.run.local_command.as_ref().map(crate::LocalCommand::words).transpose()?;
+        Ok(with_paths.flatten().unwrap_or_else(|| self.command.clone()))
+    }
+
     /// Whether accesses of all processes are observed, because no process, cgroup or command is named.
     #[must_use]
     pub fn observes_all_processes(&self) -> bool {

@@ -139,14 +139,10 @@ pub fn secret_variables() -> Vec<&'static CStr> {
 #[must_use]
 pub fn secret_variables_of(config: &Config) -> Vec<&'static CStr> {
     let is_used = |kind: &Kind| config.sources.iter().any(|source| source.kind == kind);
-    let is_only_for_ossc = |kind: &Kind| {
+    secrets_of(|kind| {
         let is_needed_by_program = kind.hub.is_some() && !config.command.is_empty();
         *kind == OSS || (is_used(kind) && !is_needed_by_program)
-    };
-
-    // If the user's command names the model by a URL, the engine may read further files from that store by itself. The
-    // engine then keeps the keys of all stores.
-    secrets_of(|kind| is_only_for_ossc(kind) && config.run.command_with_url.is_none())
+    })
 }
 
 /// The secret variables of the selected kinds of sources, plus the secret variables of ossc itself.

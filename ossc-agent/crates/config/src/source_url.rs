@@ -4,11 +4,13 @@
 //! (`oci://...`) or a directory. Users sometimes paste a URL with a password or a signature, so messages show URLs
 //! without these secrets.
 
+use std::path::{Component, Path};
+
 use super::Error;
+use super::url_text::is_http_address;
 pub use super::url_text::shown;
-use super::url_text::{is_http_address, split_query};
 use ossc_base::text::unquote;
-use ossc_origin::{Kind, Location, OSS};
+use ossc_origin::{DIRECTORY, Kind, Location, OSS};
 
 /// Kind and location of a source.
 #[derive(Debug, PartialEq)]
@@ -88,11 +90,37 @@ pub fn check(text: &str) -> Result<(), Error> {
     parse(text).map(drop)
 }
 
-/// The URL of the folder that contains the object of this URL.
-pub(super) fn folder_of(text: &str) -> String {
-    let (url, query) = split_query(text);
-    let folder = url.trim_end_matches(|letter| letter != '/');
-    format!("{folder}{query}")
+/// The last name in the path of a URL. `None` if the URL ends with a slash or a bucket, and so names a folder.
+pub(super) fn last_name(url: &str) -> Option<String> {
+    let prefix = parse(url).ok()?.location.prefix;
+    prefix.rsplit('/').next().filter(|name| !name.is_empty()).map(str::to_owned)
+}
+
+/// Whether the URL names a GGUF file.
+#[must_use]
+pub fn is_gguf_file(url: &str) -> bool {
+    last_name(url).is_some_and(|name| name.ends_with(ossc_formats::gguf::EXTENSION))
+}
+
+/// The path of `url` below `source`, however the two are written. It is empty if both name the same model, and `None`
+/// if `url` is outside of `source`.
+pub(super) fn path_below(url: &str, source: &str) -> Option<String> {
+    let split = |text| {
+        let SourceUrl { kind, mut location } = parse(text).ok()?;
+        let mut path = std::mem::take(&mut location.prefix);
+        // The bucket of a directory is just its parent.
+        if *kind == DIRECTORY {
+            path = format!("{}/{path}", std::mem::take(&mut location.bucket));
+        }
+        Some((kind, Location { region: None, signature: None, ..location }, path))
+    };
+    let (kind, location, path) = split(url)?;
+    let (source_kind, source_location, source_path) = split(source)?;
+
+    let below = Path::new(&path).strip_prefix(&source_path).ok()?;
+    let stays_below = below.components().all(|name| matches!(name, Component::Normal(_)));
+    (kind == source_kind && location == source_location && stays_below)
+        .then(|| below.to_string_lossy().into_owned())
 }
 
 /// Whether `name` is a valid name for a model on a hub, such as `ORG/NAME`.
@@ -111,14 +139,9 @@ pub(super) fn is_same(one: &str, other: &str) -> bool {
 }
 
 /// Whether the URL names a model on a hub.
-pub(super) fn is_hub_url(url: &str) -> bool {
-    ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
-}
-
-/// Whether the text is the URL of any source other than a hub. A plain path is no URL.
 #[must_use]
-pub fn is_store_url(text: &str) -> bool {
-    text.contains("://") && ossc_origin::parse_url(text).is_some_and(|(kind, _)| kind.hub.is_none())
+pub fn is_hub_url(url: &str) -> bool {
+    ossc_origin::parse_url(url).is_some_and(|(kind, _)| kind.hub.is_some())
 }
 
 /// Whether the URL is a presigned HTTP address, which has a signature in its query. A load ignores that signature.
@@ -172,6 +195,27 @@ mod tests {
                 Location { bucket: "models".to_owned(), prefix, endpoint, ..Location::default() },
                 "{text}"
             );
+        }
+    }
+
+    #[test]
+    fn a_url_is_below_its_source_in_any_spelling() {
+        for (url, source, below) in [
+            ("s3://abc/m/", "s3://abc/m", Some("")),
+            ("s3a://abc/m/a/b.json", "s3://abc/m/", Some("a/b.json")),
+            ("https://abc.s3.eu-west-1.amazonaws.com/m/a%20b", "s3://abc", Some("m/a b")),
+            ("az://abc/m/a", "az://abc/m?sv=1&sig=x", Some("a")),
+            ("file:///share/m/a/b", "/share/m", Some("a/b")),
+            ("oci://host.example/m:v1/a", "oci://host.example/m:v1", Some("a")),
+            ("oci://host.example/m:v2", "oci://host.example/m:v1", None),
+            ("s3://abc/m2", "s3://abc/m", None),
+            ("s3://abc/m/../other", "s3://abc/m", None),
+            ("s3://abc/", "s3://abc/m", None),
+            ("s3://other/m", "s3://abc/m", None),
+            ("gs://abc/m", "s3://abc/m", None),
+            ("gs://abc/m/a#1767323045000000", "gs://abc/m", None),
+        ] {
+            assert_eq!(path_below(url, source).as_deref(), below, "{url} in {source}");
         }
     }
 
@@ -236,6 +280,16 @@ mod tests {
             ("hf://user:HUSH@org/name", "***@org/name"),
             ("https://user:HU@HUSH@mirror.example/org/name", "***@mirror.example"),
             ("s3://AKIAID:HUSH/HUSH@bucket/x", "***@bucket/x"),
+            ("s3://AKIAID:HUSH@bucket/x", "a login is not supported"),
+            ("s3://minio.example:9000/models/x", "a host and port are not supported"),
+            ("s3://models/x?X-Amz-Signature=HUSH", "a query with a signature is not supported"),
+            ("s3://models?region=eu-west-1", "a query (?NAME=VALUE) is not supported"),
+            ("oss://models*", "a wildcard is not supported"),
+            ("hf://org/name?revision=v1", "a query (?NAME=VALUE) is not supported"),
+            ("hf://org/name/a.gguf?download=true", "a query (?NAME=VALUE) is not supported"),
+            ("https://modelscope.cn/models/org/name?Revision=v1", "a query (?NAME=VALUE) is not supported"),
+            ("hf://org/name#v1", "a fragment (#TEXT) is not supported"),
+            ("oci://host.example/name:v1?platform=arm64", "a query (?NAME=VALUE) is not supported"),
             ("s3://fast--use1-az4--x-s3/x", "S3 Express"),
             ("arn:aws:s3:eu-west-1:123:accesspoint/models", "alias"),
             ("https://minio.example:9000/models/x", "--endpoint"),

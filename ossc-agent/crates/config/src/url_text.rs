@@ -19,9 +19,8 @@ pub fn shown(text: &str) -> String {
 /// Splits a URL before the `?` that starts its query.
 ///
 /// In a URL such as `s3://BUCKET/a?b`, the `?` is part of the object's key, and the returned query is empty.
-pub(super) fn split_query(text: &str) -> (&str, &str) {
-    // `sig=` is the parameter that carries a signature of Azure.
-    let has_query = is_http_address(text) || text.contains("sig=");
+fn split_query(text: &str) -> (&str, &str) {
+    let has_query = is_http_address(text) || ossc_origin::has_signature(text);
     let start = if has_query { text.find('?') } else { None };
     text.split_at(start.unwrap_or(text.len()))
 }

@@ -8,7 +8,7 @@ use super::engine::ValueSyntax;
 use super::local_copy;
 use super::start::Start;
 use super::url_options::Mention;
-use ossc_config::{GgufUrl, LocalCopy, NamedModel, UrlCache, source_url};
+use ossc_config::{LocalCopy, NamedModel, UrlCache, source_url};
 use ossc_spec::Weights;
 
 impl Start<'_> {
@@ -34,25 +34,22 @@ impl Start<'_> {
                 "beside a folder, {program} reads no draft model from a URL unless it has --load-format runai_streamer"
             ));
         }
-        // Some settings make the engine look for its model in a place of its own.
-        if let Some(reason) = self.reason_for_other_place() {
-            return Err(reason);
-        }
 
         // A hub's model name may end in `:TAG`, but a URL has no such tag.
         let tag = None;
-        let weights = (engine.weights)(arguments, tag);
+        let weights =
+            if source_url::is_gguf_file(url) { Weights::All } else { (engine.weights)(arguments, tag) };
         Ok(self.copy(url, weights, local_copy::of_folder(self, url)))
     }
 
-    /// Returns the model in the GGUF file that a URL names.
+    /// Returns the GGUF model that a URL names: a file, or the only model of a folder.
     pub(super) fn copied_file(&self, mention: &Mention) -> Result<NamedModel, String> {
         let url = &mention.url;
         self.check_copy(url)?;
 
-        let file = GgufUrl::parse(url)
-            .ok_or_else(|| format!("{} does not name a .gguf file", source_url::shown(url)))?;
-        Ok(self.copy(url, Weights::All, local_copy::of_file(self, mention, file)))
+        let only_model = Weights::Gguf { tag: None, has_projector: false };
+        let weights = if source_url::is_gguf_file(url) { Weights::All } else { only_model };
+        Ok(self.copy(url, weights, local_copy::of_file(self, mention)))
     }
 
     /// Returns the models that the command names by URL besides its main model.
@@ -68,24 +65,33 @@ impl Start<'_> {
         companions
     }
 
-    /// Returns one companion, or `None` if it cannot be copied. `syntax` says whether the URL names a file or a folder.
-    fn companion(&self, mention: &Mention, syntax: ValueSyntax) -> Option<NamedModel> {
+    /// Returns one companion. `syntax` says whether the URL must name a file or a folder.
+    pub(super) fn companion(&self, mention: &Mention, syntax: ValueSyntax) -> Result<NamedModel, String> {
         let url = &mention.url;
-        self.check_copy(url).ok()?;
+        self.check_copy(url)?;
+        if !self.subcommand.is_run() {
+            return Err("only `ossc-agent run` loads a second model".to_owned());
+        }
 
-        let (file, weights) = match syntax {
-            ValueSyntax::File | ValueSyntax::FileList => (Some(GgufUrl::parse(url)?), Weights::All),
+        let weights = if syntax.takes_adapters() {
             // An adapter is a folder. Choose its files as for a model whose engine is unknown.
-            ValueSyntax::Adapters { .. } | ValueSyntax::AdapterFolders => (None, UrlCache::WEIGHTS),
+            UrlCache::WEIGHTS
+        } else if source_url::is_gguf_file(url) {
+            Weights::All
+        } else {
+            return Err(format!(
+                "{} needs a .gguf file; hint: add the file's name to the URL",
+                mention.option
+            ));
         };
-        Some(self.copy(url, weights, local_copy::of_companion(self, mention, file)))
+        Ok(self.copy(url, weights, local_copy::of_companion(self, mention)))
     }
 
     /// Fails if the engine would not read a local copy of the URL.
     fn check_copy(&self, url: &str) -> Result<(), String> {
-        // Only `run` starts the engine, so no other subcommand can rewrite the engine's command.
-        if !self.subcommand.is_run() {
-            return Err("only `ossc-agent run` takes a URL from the command".to_owned());
+        if source_url::is_hub_url(url) {
+            let option = if self.engine.model_file.is_some() { "-hf " } else { "" };
+            return Err(format!("an engine takes a hub's model by its name; hint: write {option}ORG/NAME"));
         }
         if self.has_ray_workers() {
             return Err("the workers of Ray may run on machines without the model's folder; each node gets one from `ossc-agent run --from URL --model-dir FOLDER ray start`".to_owned());

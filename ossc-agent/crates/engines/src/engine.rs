@@ -46,6 +46,8 @@ pub(super) struct Engine {
     /// The prefixes of the model URLs that the engine also accepts as `--served-model-name`, the model's name in its
     /// API. `[""]` matches every URL, and `[]` matches none.
     pub(super) served_urls: Names,
+    /// The prefixes of the URLs that the engine reads itself.
+    pub(super) own_urls: Names,
     /// The option that names the model's file, for an engine that reads a file and not a folder.
     pub(super) model_file: Option<UrlOption>,
     /// The settings that give the model of `model_file` a name in the engine's API.

@@ -13,6 +13,7 @@
 //! | Will the engine find the download behind its wrappers? | `start/wrappers.rs`, `apptainer.rs` |
 //! | Which models of a hub does it name? | `models.rs` |
 //! | Which URLs does it name, and how do paths replace them? | `url_options.rs`, `copies.rs`, `local_copy.rs` |
+//! | Would it fail on a URL that stays in its command? | `unreadable.rs` |
 //! | How does it use memory, other machines, and the preloaded library? | `memory.rs`, `nodes.rs`, `preload.rs` |
 //! | Which engine is a running process, and when is it ready? | `process.rs` |
 //! | How would ossc start inside the container of `docker run`? | `container.rs` |
@@ -34,6 +35,7 @@ mod start;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unreadable;
 mod url_options;
 
 pub use container::{container_command_in_cgroup, container_command_with_ossc};
@@ -41,3 +43,4 @@ pub use engine::{HealthRoute, WhileStarting};
 pub use preload::{preload_of, removes_library};
 pub use process::{PortOwner, reads_only_header};
 pub use reading::{read, resolve};
+pub use unreadable::has_unreadable_url;

@@ -14,8 +14,9 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use super::apptainer::{Apptainer, Isolation};
 use super::local_copy::SERVED_NAME;
 use super::start::{Start, names_cache};
+use super::url_options::is_url;
 use ossc_base::text::escape_control;
-use ossc_config::{GgufUrl, NamedModel, NoModel, source_url};
+use ossc_config::{NamedModel, NoModel, source_url};
 use ossc_spec::Weights;
 use ossc_sys::file::FileSystem;
 
@@ -37,9 +38,9 @@ impl Start<'_> {
         let no_name = |reason| NoModel::because(format!("{program} {reason}"));
         let (named, argument) = self.named().map_err(no_name)?;
 
-        // If the name is an object store URL and the engine accepts such URLs, ossc copies the model to a local folder.
+        // If the name is a URL and the engine accepts a folder, ossc copies the model to a local folder.
         // Any other name is treated as the name of a model on a hub.
-        let main = if source_url::is_store_url(named) && !engine.served_urls.is_empty() {
+        let main = if is_url(named) && engine.takes_paths && engine.model_file.is_none() {
             let left_to_engine =
                 |reason| NoModel { is_final: self.subcommand.is_run(), ..NoModel::because(reason) };
             self.copied_folder(named).map_err(left_to_engine)?
@@ -53,7 +54,7 @@ impl Start<'_> {
         Ok(models)
     }
 
-    /// Returns the model for a command that names a single file by its URL, as in `llama-server -m URL`.
+    /// Returns the model for a command that has a URL in the place of a file, as in `llama-server -m URL`.
     ///
     /// If the command names a path on a shared file system instead, the error advises the user to write a URL.
     fn file_model(&self) -> Result<Option<NamedModel>, NoModel> {
@@ -77,7 +78,7 @@ impl Start<'_> {
     /// the path is not on a shared file system, or if the URL would not work for this engine.
     fn advice_to_copy_from_share(&self, path: &str) -> Option<NoModel> {
         let Self { engine, arguments, .. } = self;
-        let absolute = std::path::absolute(path).ok()?;
+        let absolute = std::path::absolute(path).ok().filter(|_| self.subcommand.is_run())?;
         // Check the type before opening the path, because opening a named pipe, for example, could block.
         let has_right_type = if engine.model_file.is_some() { absolute.is_file() } else { absolute.is_dir() };
         if !has_right_type || !File::open(&absolute).and_then(FileSystem::of).ok()?.is_shared() {
@@ -86,13 +87,10 @@ impl Start<'_> {
 
         let url = format!("file://{}", utf8_percent_encode(absolute.to_str()?, ESCAPED_IN_URL));
         let name_option = if engine.model_file.is_some() {
-            // A single file can be copied only if it is a GGUF file. Otherwise `?` returns `None`.
-            GgufUrl::parse(&url)?;
             None
-        } else if engine.served_urls.is_empty() || self.copied_folder(&url).is_err() {
-            // The engine accepts no URL as its model, or ossc could not copy the folder.
+        } else if self.copied_folder(&url).is_err() {
             return None;
-        } else if arguments.has(SERVED_NAME) {
+        } else if engine.served_urls.is_empty() || arguments.has(SERVED_NAME) {
             None
         } else {
             // The URL would also change the model's name in the engine's API, unless this option sets the name.

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use super::start::{Start, environment, with_home};
 use super::table::LLAMA_CPP;
-use super::{memory, nodes, preload};
-use crate::command_line::{self, program_name};
+use super::{local_copy, memory, nodes, preload};
+use crate::command_line::{self, Wrapper, program_name};
 use ossc_base::text::escape_control;
 use ossc_config::{CommandReading, Config, Environment, Error, Flags, NoModel, Program};
 
@@ -34,7 +34,7 @@ pub fn read(flags: &Flags, env: &Environment) -> CommandReading {
     };
     match start {
         Some(start) => read_engine(&start, env, program),
-        None => read_unknown_program(&words, env, program),
+        None => read_unknown_program(&flags.command, &words, env, program),
     }
 }
 
@@ -58,11 +58,22 @@ fn read_engine(start: &Start<'_>, env: &Environment, program: Program) -> Comman
     let variables = Vec::from_iter(timeout.map(|(name, seconds)| (name, OsString::from(seconds))));
 
     let program = Program { env, weights, variables, has_own_client: start.engine.has_own_client, ..program };
-    CommandReading { program, models: start.models(), companions: start.companions() }
+    let models = start.models();
+    let unreadable = start.unreadable(&models);
+
+    let keeps_url = models.is_err() && !start.model_urls().is_empty();
+    let can_use_folder = start.nonlocal_wrapper().is_none() && !keeps_url;
+    let source_copy = can_use_folder.then(|| local_copy::of_arguments(start));
+    CommandReading { program, models, companions: start.companions(), source_copy, unreadable }
 }
 
 /// Completes the description of a `program` that is no known engine.
-fn read_unknown_program(words: &[String], env: &Environment, program: Program) -> CommandReading {
+fn read_unknown_program(
+    command: &[OsString],
+    words: &[String],
+    env: &Environment,
+    program: Program,
+) -> CommandReading {
     let (wrappers, rest) = command_line::split_wrappers(words);
     let env = with_home(rest, environment(wrappers, env));
 
@@ -70,10 +81,16 @@ fn read_unknown_program(words: &[String], env: &Environment, program: Program) -
     // an option such as `-hf` shows that llama.cpp's own client will download the model.
     let has_own_client = words.iter().any(|word| LLAMA_CPP.model.contains(&word.as_str()));
 
+    let is_local =
+        !rest.is_empty() && matches!(command_line::wrapper(rest), None | Some((Wrapper::Local(_), _)));
+    let source_copy = is_local.then(|| local_copy::of_unknown_program(command, words, &env));
+
     CommandReading {
         program: Program { env, has_own_client, ..program },
         models: Err(NoModel::because(unknown_engine_reason(rest))),
         companions: Vec::new(),
+        source_copy,
+        unreadable: None,
     }
 }
 

@@ -136,10 +136,15 @@ impl<'a> Start<'a> {
         enabling_values.contains(&value.to_lowercase().as_str())
     }
 
+    /// The option with which the engine only prints something, if the command has one.
+    pub(super) fn query(&self) -> Option<&'static str> {
+        let queries = ["--help", "-h", "--version"].iter().chain(self.engine.queries);
+        queries.copied().find(|option| self.arguments.is_given(option))
+    }
+
     /// Returns the reason why the engine would read no weights at all, if there is one.
     pub(super) fn reason_to_read_no_weights(&self) -> Option<String> {
-        let mut queries = ["--help", "-h", "--version"].iter().chain(self.engine.queries);
-        if let Some(option) = queries.find(|option| self.arguments.is_given(option)) {
+        if let Some(option) = self.query() {
             return Some(format!("{option} reads no weights"));
         }
 

@@ -28,6 +28,7 @@ const DEFAULTS: Engine = Engine {
     other_places: &[],
     modelscope: ("", &[]),
     served_urls: &[],
+    own_urls: &[],
     model_file: None,
     alias: &[],
     companions: &[],
@@ -55,6 +56,8 @@ const HEALTH: HealthRoute = HealthRoute {
     port: ApiPort::Option { name: "--port", default: 8000 },
     absent_with: &[],
 };
+/// The URLs that vLLM and SGLang read through Run:ai's streamer (`SUPPORTED_SCHEMES` in their `runai_utils.py`).
+const STREAMED_URLS: Names = &["s3://", "gs://", "az://"];
 
 /// The settings of vLLM, from its `engine/arg_utils.py` and `envs.py`.
 const VLLM: Engine = Engine {
@@ -86,6 +89,7 @@ const VLLM: Engine = Engine {
     variables: &[("--hf-token", "HF_TOKEN"), ("--download-dir", "HF_HUB_CACHE")],
     modelscope: ("VLLM_USE_MODELSCOPE", &["1", "true"]),
     served_urls: &[""],
+    own_urls: STREAMED_URLS,
     // `LoRAParserAction` in `entrypoints/openai/cli_args.py`.
     companions: &[UrlOption {
         names: &["--lora-modules"],
@@ -128,7 +132,8 @@ const SGLANG: Engine = Engine {
     modelscope: ("SGLANG_USE_MODELSCOPE", &["1", "true", "yes", "y", "on"]),
     // Only these URLs are usable as a served name. In any other served name, SGLang reads the text after a colon as the
     // name of an adapter.
-    served_urls: &["s3://", "gs://", "az://"],
+    served_urls: STREAMED_URLS,
+    own_urls: STREAMED_URLS,
     companions: &[UrlOption {
         names: &["--lora-paths"],
         syntax: ValueSyntax::Adapters { path_key: "lora_path" },

@@ -1,13 +1,14 @@
 //! Tests of the command lines of engines.
 
 mod settings;
+mod urls;
 
-use std::path::Path;
+use std::ffi::OsString;
 
 use crate::arguments::{Arguments, Syntax};
 use crate::read;
 use crate::table::ENGINES;
-use ossc_config::{Environment, Flags, NamedModel, NoModel, Program, Subcommand, Weights};
+use ossc_config::{Environment, Flags, LocalCommand, NamedModel, NoModel, Program, Subcommand, Weights};
 
 /// A part of the line in backticks is one word.
 fn parse(line: &str, env: &[(&str, &str)]) -> (Program, Result<Vec<NamedModel>, NoModel>) {
@@ -246,7 +247,8 @@ fn a_command_without_a_model_has_a_reason() {
         // Tests run in the folder of their crate.
         ("vllm serve src/tests", "src/tests is a local path", false),
         ("vllm serve /models/a", "not the name", false),
-        ("lmdeploy serve api_server s3://abc/b", "not the name", false),
+        ("llama-server -hf s3://abc/b", "not the name", false),
+        ("vllm serve hf://a/b", "write ORG/NAME", false),
         ("vllm serve s3://a/b", "3 to 255", false),
         ("vllm serve s3://abc/b --distributed-executor-backend ray", "workers of Ray", false),
         ("vllm serve s3://abc/b --model-loader-extra-config {}", "reads no folder", false),
@@ -271,7 +273,6 @@ fn a_command_without_a_model_has_a_reason() {
         ("llama-server -hf a/b -h", "-h reads no weights", true),
         ("vllm serve a/b --revision a..b", "--revision", true),
         ("llama-server -hf a/b -m /models/b.gguf", "with -m", true),
-        ("llama-server -m oss://abc/folder/", "does not name a .gguf file", false),
         ("llama-server -m oss://abc/m.gguf --model m.gguf", "names no model", false),
         ("llama-server -m oss://abc/m.gguf --help", "reads no weights", false),
         ("ssh host llama-server -m oss://abc/m.gguf", "ssh may start", false),
@@ -388,6 +389,14 @@ fn options_choose_the_weights() {
     }
 }
 
+/// The command of a model that is in `folder`. A URL of a GGUF file is taken for one file of its folder.
+fn with_path(model: NamedModel, folder: &str) -> Vec<OsString> {
+    let source =
+        if model.url.ends_with(".gguf") { model.url.rsplit_once('/').unwrap().0 } else { &model.url };
+    let sources = vec![source.to_owned()];
+    LocalCommand { copy: model.local_copy.unwrap(), sources, folder: folder.into() }.words().unwrap().unwrap()
+}
+
 #[test]
 fn a_folder_replaces_the_url_of_a_store_and_clients_keep_their_name() {
     let folder = tempfile::tempdir().unwrap();
@@ -413,6 +422,14 @@ fn a_folder_replaces_the_url_of_a_store_and_clients_keep_their_name() {
             "sglang serve --model-path /d --served-model-name=s3://abc/m",
         ),
         ("sglang serve oss://abc/m", "sglang serve /d"),
+        ("vllm serve s3://abc/m.gguf", "vllm serve /d/m.gguf --served-model-name=s3://abc/m.gguf"),
+        ("lmdeploy chat s3://abc/m --download-dir /x", "lmdeploy chat /d --download-dir /x"),
+        ("transformers serve s3://abc/m", "transformers serve /d"),
+        ("trtllm-serve oss://abc/m", "trtllm-serve /d"),
+        (
+            "env MODEL_ID=s3://abc/m text-generation-launcher",
+            "env MODEL_ID=s3://abc/m text-generation-launcher --model-id=/d",
+        ),
         (
             "llama-server -m oss://abc/x/m.gguf -c 9",
             "llama-server -m /d/m.gguf -c 9 --alias oss://abc/x/m.gguf",
@@ -428,8 +445,7 @@ fn a_folder_replaces_the_url_of_a_store_and_clients_keep_their_name() {
         ),
         (&with_file, &format!("{with_file} --model=/d --served-model-name=s3://abc/m")),
     ] {
-        let models = parse(line, &[]).1.unwrap();
-        let command = models[0].local_copy.as_ref().unwrap().command(Path::new("/d"));
+        let command = with_path(parse(line, &[]).1.unwrap().remove(0), "/d");
         assert_eq!(command.join(" ".as_ref()), wanted, "{line}");
     }
 }
@@ -475,8 +491,8 @@ fn a_path_replaces_the_url_of_each_companion() {
         // The launcher replaces them one by one, from the last to the first.
         let count = read(&flags, &Environment::default()).companions.len();
         for index in (0..count).rev() {
-            let copy = read(&flags, &Environment::default()).companions.remove(index).local_copy.unwrap();
-            flags.command = copy.command(Path::new(&format!("/{index}")));
+            let companion = read(&flags, &Environment::default()).companions.remove(index);
+            flags.command = with_path(companion, &format!("/{index}"));
         }
         assert_eq!(flags.command.join(" ".as_ref()), wanted, "{line}");
     }
@@ -523,7 +539,6 @@ fn each_url_and_server_has_its_own_folder_in_the_cache() {
             ("AWS_SECRET_ACCESS_KEY", "b"),
         ];
         let config = crate::resolve(&flags, &env.into()).unwrap();
-        assert!(!ossc_config::secret_variables_of(&config).contains(&c"AWS_SECRET_ACCESS_KEY"));
         config.files.model_dir.display().to_string()
     };
     let plain = folder("vllm serve s3://abc/x/m");

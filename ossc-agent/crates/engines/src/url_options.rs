@@ -1,4 +1,4 @@
-//! Finds the URLs of object stores in the options of an inference engine's command.
+//! Finds the URLs in the options of an inference engine's command.
 //!
 //! ossc downloads a model that is given by a URL, and passes the engine a local path instead. For example,
 //! `--lora-modules sql=s3://bucket/sql` becomes `--lora-modules sql=PATH`. The path is not known yet at this point, so
@@ -44,8 +44,9 @@ impl Start<'_> {
             };
 
             for (url, mut replacement) in found {
-                let (Word::Text(value) | Word::Json(value) | Word::Mount(value)) = &mut replacement;
-                value.insert_str(0, head);
+                if let Word::Text(value) | Word::Json(value) = &mut replacement {
+                    value.insert_str(0, head);
+                }
                 mentions.push(Mention { option: option.long_name(), url, position, replacement });
             }
         }
@@ -89,12 +90,18 @@ impl Start<'_> {
     }
 }
 
+/// Whether the text begins with a scheme. A plain path is no URL.
+pub(super) fn is_url(text: &str) -> bool {
+    text.split_once("://")
+        .is_some_and(|(scheme, _)| scheme.chars().all(|letter| letter.is_ascii_alphanumeric()))
+}
+
 /// A URL from an option's value, and that value with [`PATH_MARK`] in place of the URL.
 type Found = (String, Word);
 
 /// Finds the URL in a value that is a single path.
 fn url_in_file(value: &str) -> Option<Found> {
-    source_url::is_store_url(value).then(|| (value.to_owned(), Word::Text(PATH_MARK.to_owned())))
+    is_url(value).then(|| (value.to_owned(), Word::Text(PATH_MARK.to_owned())))
 }
 
 /// Finds the URLs in a list of the form `PATH,PATH:SCALE`, where a scale is an optional number.
@@ -107,7 +114,7 @@ fn urls_in_file_list(value: &str) -> Vec<Found> {
             Some((url, scale)) if scale.parse::<f32>().is_ok() => url,
             _ => entry,
         };
-        if source_url::is_store_url(url) {
+        if is_url(url) {
             let marked = entry.replacen(url, PATH_MARK, 1);
             let mut rewritten = entries.clone();
             rewritten[at] = &marked;
@@ -121,13 +128,13 @@ fn urls_in_file_list(value: &str) -> Vec<Found> {
 fn url_in_adapter(value: &str, path_key: &str) -> Option<Found> {
     if let Ok(Value::Object(mut adapter)) = value.parse() {
         let path = adapter.insert(path_key.to_owned(), PATH_MARK.into())?;
-        let url = path.as_str().filter(|path| source_url::is_store_url(path))?;
+        let url = path.as_str().filter(|path| is_url(path))?;
         return Some((url.to_owned(), Word::Json(Value::Object(adapter).to_string())));
     }
 
     // The engine serves an unnamed adapter under its path. Clients must still find the adapter under the URL, so make
     // the URL its name. `shown` removes any secrets from the URL.
-    if source_url::is_store_url(value) {
+    if is_url(value) {
         return Some((value.to_owned(), Word::Text(format!("{}={PATH_MARK}", source_url::shown(value)))));
     }
     url_after_name(value)
@@ -136,5 +143,5 @@ fn url_in_adapter(value: &str, path_key: &str) -> Option<Found> {
 /// Finds the URL in `NAME=PATH`.
 fn url_after_name(value: &str) -> Option<Found> {
     let (name, url) = value.split_once('=')?;
-    source_url::is_store_url(url).then(|| (url.to_owned(), Word::Text(format!("{name}={PATH_MARK}"))))
+    is_url(url).then(|| (url.to_owned(), Word::Text(format!("{name}={PATH_MARK}"))))
 }

@@ -4,7 +4,8 @@
 //! called quantizations and have names such as `Q4_K_M`.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::fmt;
 
 use crate::path::split_folder;
 use crate::shard::{SEPARATOR, series_of};
@@ -17,6 +18,8 @@ const DIGITS: usize = 5;
 const USUAL_QUANTIZATIONS: [&str; 2] = ["Q4_K_M", "Q8_0"];
 /// Parts of a file name that identify a draft model, which is a small helper model for speculative decoding.
 const DRAFTS: [&str; 4] = ["mtp-", "eagle3-", "dflash-", "dspark-"];
+/// The number of models that a message lists. The largest repositories have about 30 quantizations.
+const MAX_LISTED: usize = 40;
 
 /// Whether a file holds the weights of a model or of a draft model.
 ///
@@ -55,6 +58,40 @@ pub fn model<'a>(names: &[&'a str], tag: Option<&str>) -> Option<&'a str> {
     match tag {
         Some(tag) => names.iter().copied().find(|name| *name == tag).or_else(|| find_quantization(tag)),
         None => USUAL_QUANTIZATIONS.into_iter().find_map(find_quantization).or_else(|| models.next()),
+    }
+}
+
+/// Returns the only model among the files of a folder, or its first part. `names` must be sorted.
+///
+/// # Errors
+/// If the folder has no model, or several.
+pub fn only_model<'a>(names: &[&'a str]) -> Result<&'a str, Choices> {
+    let mut seen = HashSet::new();
+    let is_first_part = |name: &&'a str| series_of(name).is_none_or(|series| seen.insert(series));
+    let models: Vec<_> = names.iter().copied().filter(|name| is_model(name)).filter(is_first_part).collect();
+
+    match models[..] {
+        [model] => Ok(model),
+        _ => Err(Choices(models.into_iter().map(str::to_owned).collect())),
+    }
+}
+
+/// The models of a folder that was to have exactly one. Its text follows the folder's URL in a message.
+#[derive(Debug)]
+pub struct Choices(Vec<String>);
+
+impl fmt::Display for Choices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return write!(
+                f,
+                "has no GGUF model; hint: this engine needs a {EXTENSION} file, or a folder with one"
+            );
+        }
+
+        let names: Vec<_> =
+            self.0.iter().take(MAX_LISTED).map(|name| name.escape_debug().to_string()).collect();
+        write!(f, "has {} GGUF models; hint: add one to the URL: {}", self.0.len(), names.join(", "))
     }
 }
 

@@ -18,7 +18,7 @@ mod tests;
 use std::path::PathBuf;
 
 use self::repository::Repository;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use ossc_base::{ByteSize, Object, SourceId};
 use ossc_formats::{CONSOLIDATED_INDEX, gguf, is_consolidated};
 use ossc_origin::{Client, Listing};
@@ -44,6 +44,10 @@ pub(super) async fn exclude_unread(
         return Ok(());
     };
 
+    if spec.hub_cache.is_none() && matches!(weights, Weights::Gguf { .. }) {
+        return keep_only_model(spec, listing);
+    }
+
     let mut chosen = Repository::new(&listing.objects, client, snapshot).read_by(weights).await?;
     // Outside a hub's cache, no client can fetch a missing file later. So add the files that the engine might read.
     if spec.hub_cache.is_none() {
@@ -62,6 +66,23 @@ pub(super) async fn exclude_unread(
             "skipped files that the command may not read; hint: to load them, name the files with --include"
         );
     }
+    Ok(())
+}
+
+/// Keeps the only GGUF model of a folder, for an engine that was given the folder's URL in place of a file.
+fn keep_only_model(spec: &LoadSpec, listing: &mut Listing) -> Result<()> {
+    // The URL may name a file after all, whose name lacks the usual ending.
+    if listing.objects.iter().any(|object| spec.sources.iter().any(|source| source.prefix == object.key)) {
+        return Ok(());
+    }
+
+    let mut names: Vec<_> = listing.objects.iter().map(|object| object.name.as_str()).collect();
+    names.sort_unstable();
+    let model =
+        gguf::only_model(&names).map_err(|choices| Error::NoGgufModel { url: spec.url(), choices })?;
+
+    let parts = gguf::parts(&names, model);
+    skip(listing, |object| !parts.contains(&object.name));
     Ok(())
 }
 

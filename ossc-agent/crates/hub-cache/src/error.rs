@@ -18,6 +18,9 @@ pub enum Error {
          engine with that path", path.display()
     )]
     Folder { path: PathBuf, source: io::Error },
+    /// An engine needs one GGUF model, and was given the URL of a folder that has none or several.
+    #[error("{url} {choices}")]
+    NoGgufModel { url: String, choices: ossc_formats::gguf::Choices },
     /// The store refused a request or cannot be reached.
     #[error(transparent)]
     Origin(#[from] ossc_origin::Error),

@@ -45,6 +45,9 @@ pub enum Error {
          --force-update"
     )]
     IncompleteUpdate { url: String, missing: String },
+    /// An engine needs one GGUF model, and was given the URL of a folder that has none or several.
+    #[error("{url} {choices}")]
+    NoGgufModel { url: String, choices: ossc_formats::gguf::Choices },
     /// The load would replace files that a running program uses.
     #[error(
         "cannot load {url}: a running program uses the files that it would replace in {}; \
@@ -168,6 +171,7 @@ impl From<ossc_hub_cache::Error> for Error {
             ossc_hub_cache::Error::Origin(error) => error.into(),
             ossc_hub_cache::Error::ModelDir(error) => error.into(),
             ossc_hub_cache::Error::System(error) => error.into(),
+            ossc_hub_cache::Error::NoGgufModel { url, choices } => Self::NoGgufModel { url, choices },
             ossc_hub_cache::Error::Folder { .. } => Self::Destination(error),
         }
     }

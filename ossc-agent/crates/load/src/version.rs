@@ -72,7 +72,7 @@ impl SourceError for Error {
         match self {
             Self::VersionChanged { .. } | Self::VolumeChanged { .. } => Failure::OtherVersion,
             Self::ListingTimeout { .. } => Failure::Outage,
-            Self::IncompleteUpdate { .. } => Failure::IncompleteSource,
+            Self::IncompleteUpdate { .. } | Self::NoGgufModel { .. } => Failure::IncompleteSource,
             Self::Origin(error) => failure_of_request(error),
             Self::OtherEndpoint { source, .. } => source.failure(),
             _ => Failure::Refusal,

@@ -24,7 +24,8 @@ pub enum Weights {
     AllSafetensors,
     /// One GGUF model.
     Gguf {
-        /// The model's quantization, or the name of its file. `None` means the default of llama.cpp.
+        /// The model's quantization, or the name of its file. `None` means the default of llama.cpp in a hub's
+        /// cache, and elsewhere the only model.
         tag: Option<String>,
         /// Whether the engine loads the repository's `mmproj` file, the projector of a multimodal model.
         has_projector: bool,

@@ -63,7 +63,7 @@ impl Row {
                 is_in_memory: files.starts_with("in memory"),
                 folder,
             },
-            ("never" | "without ossc", None) if message.is_some() => Outcome::NotServed,
+            ("never", None) if message.is_some() => Outcome::NotServed,
             _ => bail!("neither a start with a folder, nor none with a message"),
         };
 

@@ -104,17 +104,90 @@ fn each_adapter_gets_a_folder_beside_any_model() -> anyhow::Result<()> {
         ("sql/checkpoint-5/optimizer.pt", "unread"),
         ("chat/adapter_model.safetensors", "c"),
     ])?;
-    let line = "vllm serve /base --lora-modules sql=@/sql gone=@/gone chat=@/chat/";
-    let wanted = "serve /base --lora-modules sql=[s] gone=@/gone chat=[c]";
+    let line = "vllm serve /base --lora-modules sql=@/sql chat=@/chat/";
+    let wanted = "serve /base --lora-modules sql=[s] chat=[c]";
 
     expect_engine(&machine, bare(machine.run()), line, wanted)?;
     // These settings name a model, and a folder for it.
     expect_engine(&machine, machine.run(), line, wanted)?;
     ensure!(!machine.site.model_dir().join("adapter_model.safetensors").exists(), "it has an adapter");
 
-    // Offline, an adapter that is not in the cache stays a URL, too.
+    // An adapter that is not in the cache keeps its URL, if the engine can read that.
     let offline = machine.run().arg("--offline");
-    expect_engine(&machine, offline, line, wanted)
+    expect_engine(&machine, offline, &format!("{line} a=s3://abc/a"), &format!("{wanted} a=s3://abc/a"))
+}
+
+#[test]
+fn an_engine_does_not_start_on_a_url_that_it_cannot_read() -> anyhow::Result<()> {
+    let machine = machine(&[("two/a.gguf", "a"), ("two/b.gguf", "b"), ("none/model.safetensors", "s")])?;
+    for (line, status, words) in [
+        ("llama-server -m @/two", exit::USAGE, "a.gguf, b.gguf"),
+        ("llama-server -m @/none/", exit::USAGE, "has no GGUF model"),
+        ("llama-server -m @/two/*.gguf", exit::REFUSED, "a wildcard is not supported"),
+        ("llama-server -m @/two/a.gguf?versionId=1", exit::REFUSED, "a query (?NAME=VALUE) is not supported"),
+        ("llama-server -m @/two#a", exit::REFUSED, "a fragment (#TEXT) is not supported"),
+        ("llama-server -m file:///absent/*.gguf", exit::REFUSED, "a wildcard is not supported"),
+        ("llama-server -m /m.gguf -mm @/two", exit::USAGE, "needs a .gguf file"),
+        ("env OSS_ENDPOINT=ftp://x llama-server -m @/two/a.gguf", exit::USAGE, "ftp://x"),
+        ("vllm serve @/absent", exit::REFUSED, "matches no object"),
+        ("vllm serve @/none --distributed-executor-backend ray", exit::USAGE, "cannot read this URL"),
+        ("vllm serve /base --lora-modules a=@/absent", exit::REFUSED, "matches no object"),
+    ] {
+        let ended = bare(machine.run()).command(line.replace('@', BUCKET).split(' ')).run()?;
+
+        ended.expect_status(status).context(line)?;
+        let log = ended.log_text();
+        ensure!(ended.output.is_empty() && log.contains(words), "{line}: {}\n{log}", ended.output);
+    }
+    ensure!(machine.site.origin().bytes_sent() == 0, "files were fetched in vain");
+    machine.wait_until_idle()
+}
+
+#[test]
+fn llama_cpp_gets_the_only_model_of_a_folder() -> anyhow::Result<()> {
+    let machine = machine(&[
+        ("tiny/m-00001-of-00002.gguf", "a"),
+        ("tiny/m-00002-of-00002.gguf", "b"),
+        ("tiny/mmproj.gguf", "unread"),
+        ("tiny/model.safetensors", "unread"),
+    ])?;
+    let line = "llama-server -m @/tiny";
+    let wanted = "-m m-00001-of-00002.gguf[ab] --alias @/tiny";
+
+    for start in [run_as_sudoer(&machine)?, machine.run_with_agent(), machine.run()] {
+        fs::remove_dir_all(machine.home().join(".cache")).ok();
+        expect_engine(&machine, bare(start.clone()), line, wanted)?;
+        expect_engine(&machine, bare(start).arg("--offline"), line, wanted)?;
+    }
+
+    // A second model may be the start of an upload, so the engine gets its copy.
+    machine.put("tiny/new.gguf", "c");
+    expect_engine(&machine, bare(machine.run()), line, wanted)
+}
+
+#[test]
+fn each_command_means_the_whole_series_by_the_url_of_a_part() -> anyhow::Result<()> {
+    let machine = machine(&[("m-00001-of-00002.gguf", "a"), ("m-00002-of-00002.gguf", "b")])?;
+    let url = format!("{BUCKET}/m-00001-of-00002.gguf");
+    let output = |words: &[&str]| expect(agent(&machine, words)?.env_remove("OSS_PATH"), exit::OK);
+
+    let downloaded = output(&["download", "--cache", &url])?;
+    let verified = output(&["verify", &url])?;
+    ensure!(downloaded.contains("2 files") && verified.contains("2 of 2 files"), "{downloaded}{verified}");
+    let report =
+        output(&["doctor", "--measure", "0", "run", "--offline", "/bin/env", "llama-server", "-m", &url])?;
+    ensure!(report.contains("nothing to fetch"), "{report}");
+
+    let offline = bare(machine.run()).arg("--offline");
+    let wanted = "-m m-00001-of-00002.gguf[ab] --alias @/m-00001-of-00002.gguf";
+    expect_engine(&machine, offline.clone(), &format!("llama-server -m {url}"), wanted)?;
+    machine.install("script", ENGINE)?;
+    let from = offline.env_remove("MODEL_DIR").option("--from", &url);
+    expect_engine(&machine, from, &format!("script {url}"), "m-00001-of-00002.gguf[ab]")?;
+
+    let listed = output(&["cache", "ls"])?;
+    ensure!(listed.matches(&url).count() == 1, "{listed}");
+    Ok(())
 }
 
 #[test]

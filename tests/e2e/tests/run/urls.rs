@@ -92,6 +92,44 @@ fn the_engine_gets_the_model_directory_in_place_of_the_url_of_the_settings() -> 
 }
 
 #[test]
+fn any_program_gets_the_folder_of_the_cache() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let url = upload(&machine, "own", &["config.json", "checkpoint-5/optimizer.pt"]);
+    let script = r#"[ "$1" = "$MODEL_DIR" ] && cat "$1/config.json" "${2#--state=}" && echo " $3""#;
+    machine.install("script", &format!("#!/bin/sh\n{script}\n"))?;
+    let (state, results) = (format!("--state={url}/checkpoint-5/optimizer.pt"), format!("{url}/results"));
+
+    let preloaded = machine.run().option("--ld-preload", "on");
+    for start in [machine.run(), preloaded, run_as_sudoer(&machine)?, machine.run_with_agent()] {
+        let start = start.env_remove("MODEL_DIR").option("--from", &url);
+        for start in [start.clone(), start.arg("--offline")] {
+            let ended = start.command(["script", &url, &state, &results]).run()?;
+            let wanted = format!("config.jsoncheckpoint-5/optimizer.pt {results}");
+            ensure!(ended.output.trim() == wanted, "{}\n{}", ended.output, ended.log_text());
+            machine.wait_until_idle()?;
+        }
+        fs::remove_dir_all(machine.home().join(".cache/ossc/models"))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_second_run_does_not_load_into_the_folder_of_the_first() -> anyhow::Result<()> {
+    let machine = machine()?;
+    let (first, second) = (upload(&machine, "first", &["a.bin"]), upload(&machine, "second", &["b.bin"]));
+    let start = |url: &str| {
+        let start = machine.run().env_remove("MODEL_DIR").option("--from", url);
+        start.command(["sh", "-c", "echo $MODEL_DIR/*"])
+    };
+
+    let outer = start(&first).run()?.output;
+    let folder = outer.trim().strip_suffix("/a.bin").context(outer.clone())?;
+    let inner = start(&second).env("MODEL_DIR", folder).run()?.output;
+    ensure!(inner.trim().ends_with("/b.bin") && !inner.contains(folder), "{inner}");
+    machine.wait_until_idle()
+}
+
+#[test]
 fn the_command_runs_unchanged_without_a_listing_or_without_room() -> anyhow::Result<()> {
     let machine = machine()?;
     let url = machine.site.origin().path();
@@ -214,7 +252,9 @@ fn a_fallback_gives_only_advice_that_works() -> anyhow::Result<()> {
     ensure!(log.contains("--ld-preload on") && !log.contains("--sudo"), "{log}");
     let bare = machine.run().env_remove("OSSC_FROM").env_remove("MODEL_DIR");
     let log = advice(bare.clone(), &["true"])?;
-    ensure!(log.contains("--from URL --model-dir FOLDER"), "{log}");
+    ensure!(log.contains("--from URL,"), "{log}");
+    let advised = bare.clone().option("--from", machine.site.origin().path());
+    advised.command(["true"]).run()?.expect_status(exit::OK)?;
     let with_ray = ["vllm", "serve", "s3://test-bucket/m", "--distributed-executor-backend=ray"];
     let log = advice(bare, &with_ray)?;
     ensure!(log.contains("FOLDER ray start") && log.matches("--from").count() == 1, "{log}");

@@ -67,12 +67,12 @@ fn the_current_folder_does_not_stand_in_for_a_generation() {
             model_dir: Some("/models/x".into()),
             ..flags(&format!("llama-server -m {url}"))
         };
-        resolve_at_home(&flags).unwrap().command[2].clone()
+        resolve_at_home(&flags).map(|config| config.command_to_start().unwrap()[2].clone())
     };
-    assert_eq!(word_for("gs://abc/x/m.gguf"), "/models/x/m.gguf");
+    assert_eq!(word_for("gs://abc/x/m.gguf").unwrap(), "/models/x/m.gguf");
 
     let pinned = format!("gs://abc/x/m.gguf#{GENERATION}");
-    assert_eq!(word_for(&pinned), pinned.as_str());
+    std::assert_matches!(word_for(&pinned), Err(Error::Unreadable(_)));
 }
 
 #[test]

@@ -6,6 +6,7 @@
 //! If the agent is killed, the incomplete files may disappear, or their missing bytes may read as zeros. The program
 //! has then *lost* its files. The launcher kills it, so that it does not continue with a wrong model.
 
+use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ChildStdin, ExitStatus};
@@ -34,7 +35,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// # Errors
 /// If the program cannot be started, or if it has lost files because the agent was killed.
 pub(super) fn run(sudo: Child, config: &Config) -> Result<ExitStatus, Error> {
-    let supervisor = Supervisor { config, shown: ShownFiles::list(config), is_agent_killed: Arc::default() };
+    let command = config.command_to_start()?;
+    let supervisor =
+        Supervisor { config, command, shown: ShownFiles::list(config), is_agent_killed: Arc::default() };
 
     let status =
         ossc_sys::wait::event_loop().and_then(|runtime| runtime.block_on(supervisor.supervise(sudo)));
@@ -55,6 +58,7 @@ pub(super) fn run(sudo: Child, config: &Config) -> Result<ExitStatus, Error> {
 
 struct Supervisor<'a> {
     config: &'a Config,
+    command: Vec<OsString>,
     /// The model's files that were visible when the program started.
     shown: ShownFiles,
     /// Set if a signal kills the agent. sudo then dies from the same signal (sudo(8), EXIT VALUE).
@@ -130,7 +134,6 @@ impl Supervisor<'_> {
     }
 
     fn start_program(&self) -> io::Result<ChildProcess> {
-        let Config { command, run, .. } = self.config;
         // The program may be a script that exits and leaves an inference engine running. The agent is not that engine's
         // parent, so it would not notice the engine, and would free the model's memory. To prevent that, the program
         // inherits the lock `_joined`, which keeps the agent running.
@@ -138,8 +141,13 @@ impl Supervisor<'_> {
 
         // `RUN_VARIABLES` are removed from the program's environment. The last argument, a callback that receives the
         // process id, is not needed. The result is `None` if the command is empty.
-        let program =
-            ChildProcess::start(command, &run.variables, &RUN_VARIABLES, OnParentDeath::Kill, |_| ())?;
+        let program = ChildProcess::start(
+            &self.command,
+            &self.config.run.variables,
+            &RUN_VARIABLES,
+            OnParentDeath::Kill,
+            |_| (),
+        )?;
         Ok(program.ok_or(io::ErrorKind::InvalidInput)?)
     }
 
