@@ -19,6 +19,7 @@ from ._errors import (
 from ._load import Load, download, start
 from ._program import find_program
 from ._progress import Progress
+from ._reservations import release
 
 __all__ = [
     "Cancelled",
@@ -32,5 +33,6 @@ __all__ = [
     "UnreachableError",
     "download",
     "find_program",
+    "release",
     "start",
 ]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import fcntl
 import json
 import logging
 import math
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -18,6 +18,7 @@ from typing import IO
 from ._errors import error_of
 from ._program import find_program
 from ._progress import Bar, Progress, has_screen
+from ._reservations import let_go, reserve
 
 _LOG = logging.getLogger("ossc_agent")
 _LEVELS = {"WARN": logging.WARNING, "INFO": logging.INFO}
@@ -25,8 +26,6 @@ _REDRAW_SECONDS = 0.1
 # The program waits a second for blocks in flight. A kill loses only those.
 _STOP_SECONDS = 10
 
-# The folders in the cache that this process has got, with the descriptors that mark them as in use.
-_reserved: dict[str, int] = {}
 # The pipes from the programs that this process follows.
 _pipes: set[IO[str]] = set()
 
@@ -42,15 +41,6 @@ def _release_pipes() -> None:
 os.register_at_fork(after_in_child=_release_pipes)
 
 
-def _reserve(folder: str) -> None:
-    """Keeps `ossc-agent cache` and newer versions from removing a folder while this process lives."""
-    # Only a folder of the cache has that file.
-    with contextlib.suppress(OSError):
-        if folder not in _reserved:
-            _reserved[folder] = os.open(f"{folder}.version", os.O_RDONLY)
-            fcntl.flock(_reserved[folder], fcntl.LOCK_SH)
-
-
 class Load:
     """A download in the background, made by `start`. The end of a `with` block or of Python stops it."""
 
@@ -59,6 +49,9 @@ class Load:
         self._command, self._env = command, env
         self._progress = Progress(0, 0)
         self._folder: str | None = None
+        # Stands for this load among those that have reserved the folder, without keeping the handle alive.
+        self._holder = object()
+        self._is_cancelled = False
         self._working_dir = os.getcwd()
         # A lock for each process, because a fork copies a lock that is held.
         self._locks: dict[int, threading.Lock] = {}
@@ -78,7 +71,7 @@ class Load:
             errors="replace",
         )
         self._owner = os.getpid()
-        atexit.register(self.cancel)
+        atexit.register(self._stop)
         assert self._process.stdout is not None
         _pipes.add(self._process.stdout)
         threading.Thread(target=self._follow, args=[self._process.stdout], name="ossc-agent", daemon=True).start()
@@ -118,7 +111,7 @@ class Load:
                 if has_ended or time.monotonic() >= deadline:
                     break
         except BaseException:
-            self.cancel()
+            self._stop()
             raise
         finally:
             bar.close()
@@ -126,10 +119,18 @@ class Load:
             raise TimeoutError(f"the model is not complete after {timeout} s; its load goes on")
         if self._folder is None:
             raise error_of(self._process.returncode, "\n".join(self._messages).strip())
+        if self._is_cancelled:
+            raise error_of(-signal.SIGTERM, "the load was cancelled, and its folder released; load again to get it")
         return self._folder
 
     def cancel(self) -> None:
-        """Stops the load, and waits for its end. The next load of the URL keeps the fetched bytes."""
+        """Stops the load, waits for its end, and releases its folder. The next load of the URL keeps the bytes."""
+        self._stop()
+        if self._folder is not None:
+            self._is_cancelled = True
+            let_go(self._folder, self._holder)
+
+    def _stop(self) -> None:
         # A forked process inherits the handler for the exit, but not the thread.
         if os.getpid() != self._owner:
             return
@@ -142,7 +143,8 @@ class Load:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self.cancel()
+        # The folder stays reserved, because the code after the block may go on reading it.
+        self._stop()
 
     def _follow(self, output: IO[str]) -> None:
         try:
@@ -152,7 +154,7 @@ class Load:
         finally:
             _pipes.discard(output)
             self._process.wait()
-            atexit.unregister(self.cancel)
+            atexit.unregister(self._stop)
             self._ended.set()
 
     def _take(self, line: str) -> None:
@@ -174,7 +176,7 @@ class Load:
             self._progress = Progress(fields["ready"], fields["total"])
             if fields["model_dir"] is not None:
                 self._folder = os.path.normpath(os.path.join(self._working_dir, fields["model_dir"]))
-                _reserve(self._folder)
+                reserve(self._folder, self._holder)
 
 
 def start(
@@ -231,7 +233,10 @@ def download(
     args: Sequence[str] = (),
     progress: bool | None = None,
 ) -> str:
-    """Downloads a model, and returns its folder. Has the arguments of `start`, and the exceptions of `Load.wait`."""
+    """Downloads a model, and returns its folder, which stays until `release`.
+
+    Has the arguments of `start`, and the exceptions of `Load.wait`.
+    """
     with start(
         url,
         local_dir,

@@ -56,6 +56,35 @@ class Functions(unittest.TestCase):
         self.assertEqual(cache("rm", SMALL).returncode, 4)
         self.assertEqual(ossc_agent.download(SMALL, cache_dir="other"), str(folder))
 
+    def test_a_folder_is_free_when_each_load_has_released_it(self):
+        url = f"{BUCKET}/released/"
+        folder = ossc_agent.download(url)
+        with ossc_agent.start(url) as load:
+            load.wait()
+        ossc_agent.release(pathlib.Path(folder))
+        self.assertTrue(is_in_use(url))
+
+        again = ossc_agent.start(url).wait()
+        load.cancel()
+        load.cancel()
+        self.assertRaises(ossc_agent.Cancelled, load.wait)
+        worker = os.fork()
+        if worker == 0:
+            ossc_agent.release(again)
+            os._exit(0)
+        os.waitpid(worker, 0)
+        self.assertTrue(is_in_use(url))
+
+        ossc_agent.release(again)
+        self.assertEqual(cache("rm", url).returncode, 0)
+        ossc_agent.release(again)
+        ossc_agent.download(url)
+        self.assertTrue(is_in_use(url))
+
+    def test_the_url_of_a_part_stands_for_its_series(self):
+        folder = pathlib.Path(ossc_agent.download(f"{BUCKET}/split/m-00001-of-00002.gguf"))
+        self.assertEqual(len(list(folder.glob("*.gguf"))), 2)
+
     def test_the_cache_has_the_files_that_no_engine_reads(self):
         folder = pathlib.Path(ossc_agent.download(f"{BUCKET}/trained/"))
         for name in ["onnx/model.onnx", "checkpoint-500/model.safetensors", "optimizer.pt", "model.safetensors"]:

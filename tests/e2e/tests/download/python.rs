@@ -58,6 +58,9 @@ fn pip_installs_the_program_and_the_functions_slow() -> anyhow::Result<()> {
         let key = format!("trained/{name}");
         server.put(&key, Object::bytes(key.clone()));
     }
+    for name in ["released/config.json", "split/m-00001-of-00002.gguf", "split/m-00002-of-00002.gguf"] {
+        server.put(name, Object::bytes(name));
+    }
     for name in ["archived/model.safetensors", "archived/checkpoint-1/broken.bin"] {
         server.put(name, Object::bytes(name));
     }
