@@ -51,12 +51,15 @@ pub enum Error {
          oss://BUCKET/PREFIX/ or s3://BUCKET/PREFIX/, and a directory ./{name}"
     )]
     NoScheme { name: String },
-    /// A setting is missing in a process under sudo. The likely cause is that sudo removed its environment variable.
-    #[error("{0}; hint: sudo removes the variables of your shell, so use the option")]
-    MissingUnderSudo(Box<Self>),
-    /// A setting is missing, and the configuration file has a key that may be a misspelling of it.
-    #[error("the configuration file has the unknown key '{key}', and {missing}")]
-    MissingBesideKey { key: String, missing: Box<Self> },
+    /// A setting or the model is missing, and the circumstances suggest why.
+    #[error("{}", explain_missing(missing, unknown_key.as_deref(), *is_under_sudo))]
+    Explained {
+        missing: Box<Self>,
+        /// A key of the configuration file that may be a misspelling.
+        unknown_key: Option<String>,
+        /// Whether sudo may have removed an environment variable.
+        is_under_sudo: bool,
+    },
     /// The URL of the model is invalid. Despite the variant's name, the URL may be of any kind.
     #[error(
         "'{text}' is not {kind}: {why}; hint: write oss://BUCKET/PREFIX/, s3://BUCKET/PREFIX/ or hf://ORG/NAME"
@@ -79,45 +82,54 @@ pub enum Error {
     InsecurePeers { listen: std::net::SocketAddr },
 }
 
+fn explain_missing(missing: &Error, unknown_key: Option<&str>, is_under_sudo: bool) -> String {
+    let key = unknown_key.map(|key| format!("the configuration file has the unknown key '{key}', and "));
+    let sudo = if is_under_sudo {
+        "; hint: sudo removes the variables of your shell, so use the option"
+    } else {
+        ""
+    };
+    format!("{}{missing}{sudo}", key.unwrap_or_default())
+}
+
 impl Error {
+    /// Adds the likely causes, if the error is about something missing.
+    pub(super) fn explained(self, unknown_key: Option<String>, is_under_sudo: bool) -> Self {
+        let has_cause = unknown_key.is_some() || is_under_sudo;
+        let is_missing = matches!(self, Self::Setting(SettingError::Missing { .. }) | Self::NoModel { .. });
+        if !(has_cause && is_missing) {
+            return self;
+        }
+        Self::Explained { missing: Box::new(self), unknown_key, is_under_sudo }
+    }
+
+    /// The error without its explanation.
+    fn plain(&self) -> &Self {
+        if let Self::Explained { missing, .. } = self { missing } else { self }
+    }
+
     /// Whether the user gave a command to start, but there is no model to load for it. The message states the reason.
     #[must_use]
     pub fn is_no_model(&self) -> bool {
-        match self {
-            Self::MissingUnderSudo(error) | Self::MissingBesideKey { missing: error, .. } => {
-                error.is_no_model()
-            }
-            error => matches!(error, Self::NoModel { .. } | Self::LeftToEngine { .. }),
-        }
+        matches!(self.plain(), Self::NoModel { .. } | Self::LeftToEngine { .. })
     }
 
     /// Whether a setting that the command needs has no value.
     #[must_use]
     pub fn is_missing(&self) -> bool {
-        match self {
-            Self::MissingBesideKey { missing, .. } => missing.is_missing(),
-            error => matches!(error, Self::MissingUnderSudo(_) | Self::Setting(SettingError::Missing { .. })),
-        }
+        matches!(self.plain(), Self::Setting(SettingError::Missing { .. })) || self.is_missing_under_sudo()
     }
 
     /// Whether the settings name no source.
     #[must_use]
     pub fn is_source_missing(&self) -> bool {
-        match self {
-            Self::MissingUnderSudo(error) | Self::MissingBesideKey { missing: error, .. } => {
-                error.is_source_missing()
-            }
-            error => matches!(error, Self::Setting(SettingError::Missing { key: "from", .. })),
-        }
+        matches!(self.plain(), Self::Setting(SettingError::Missing { key: "from", .. }))
     }
 
     /// Whether sudo may have removed the variable of a missing setting.
     #[must_use]
     pub fn is_missing_under_sudo(&self) -> bool {
-        match self {
-            Self::MissingBesideKey { missing, .. } => missing.is_missing_under_sudo(),
-            error => matches!(error, Self::MissingUnderSudo(_)),
-        }
+        matches!(self, Self::Explained { is_under_sudo: true, .. })
     }
 
     /// Builds the error for a wrong value. A password or a signature in a URL is left out.

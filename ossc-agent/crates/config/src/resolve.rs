@@ -67,18 +67,10 @@ pub(super) fn resolve(flags: &Flags, env: &Environment) -> Result<Config, Error>
 pub fn resolve_for(flags: &Flags, env: &Environment, reading: CommandReading) -> Result<Config, Error> {
     let is_run = flags.subcommand.is_run();
     let (file, path) = if is_run { read_file_for_run(flags, env)? } else { read_file(flags, env)? };
-    let unknown_key = keys::unknown(&file).into_iter().next();
+    let unknown_key = keys::unknown(&file).first().map(|key| escape_control(key));
 
     let config = merge(flags, env, reading, file, &path).and_then(|merged| check(flags, &merged, env));
-    config.map_err(|error| {
-        let error = if is_run { error } else { explain_missing(error, env) };
-        match unknown_key {
-            Some(key) if error.is_missing() || matches!(error, Error::NoModel { .. }) => {
-                Error::MissingBesideKey { key: escape_control(&key), missing: Box::new(error) }
-            }
-            _ => error,
-        }
-    })
+    config.map_err(|error| error.explained(unknown_key, !is_run && env.is_from_sudo()))
 }
 
 /// Merges the settings of `run`.
@@ -152,18 +144,6 @@ fn check_directories(spec: &mut LoadSpec, flags: &Flags, env: &Environment) -> R
         spec.fetch.max_connections = spec.fetch.max_connections.min(max_reads);
     }
     Ok(())
-}
-
-/// Adds a hint to the error about a missing setting: sudo may have removed the setting's environment variable.
-fn explain_missing(error: Error, env: &Environment) -> Error {
-    match error {
-        Error::Setting(SettingError::Missing { .. }) | Error::NoModel { .. } | Error::LeftToEngine { .. }
-            if env.is_from_sudo() =>
-        {
-            Error::MissingUnderSudo(Box::new(error))
-        }
-        error => error,
-    }
 }
 
 /// Validates the merged settings, and builds the configuration.
@@ -631,7 +611,7 @@ pub fn model_dir(flags: &Flags, env: &Environment) -> Result<PathBuf, Error> {
         return Ok(model_dir);
     }
 
-    let named = required_model_dir(named).map_err(|error| explain_missing(error, env))?;
+    let named = required_model_dir(named).map_err(|error| error.explained(None, env.is_from_sudo()))?;
     Ok(env.path("MODEL_DIR", &named)?)
 }
 
