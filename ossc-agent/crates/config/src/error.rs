@@ -40,7 +40,7 @@ pub enum Error {
         "cannot start {}: the engine cannot read this URL itself, and gets no local copy: {}",
         .0.argument, .0.reason
     )]
-    Unreadable(crate::Unreadable),
+    Unreadable(Unreadable),
     /// An engine needs one GGUF model, and was given the URL of a folder that has none or several.
     #[error("{url} {choices}")]
     NoGgufModel { url: String, choices: ossc_formats::gguf::Choices },
@@ -80,6 +80,15 @@ pub enum Error {
          --insecure-peers"
     )]
     InsecurePeers { listen: std::net::SocketAddr },
+}
+
+/// A URL in an engine's command that the engine cannot read, and that gets no local copy.
+#[derive(Debug)]
+pub struct Unreadable {
+    /// The engine and the URL.
+    pub argument: String,
+    /// Why there is no local copy.
+    pub reason: String,
 }
 
 fn explain_missing(missing: &Error, unknown_key: Option<&str>, is_under_sudo: bool) -> String {

@@ -25,6 +25,7 @@ mod layer;
 mod local_command;
 mod merge;
 mod model_settings;
+mod partial;
 mod paths;
 mod peer_flags;
 mod peers;
@@ -40,7 +41,7 @@ mod url_text;
 mod values;
 
 pub use env::Environment;
-pub use error::Error;
+pub use error::{Error, Unreadable};
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
 pub use gguf_url::whole_series;
 pub use local_command::{LocalCommand, LocalCopy, PATH_MARK, Word};
@@ -48,17 +49,15 @@ pub use model_settings::ModelSettings;
 pub use ossc_spec::{
     CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
 };
-pub use program::{CommandReading, NamedModel, NoModel, Nodes, Preload, Program, Unreadable};
+pub use partial::{PeersOnly, model_dir, peers_without_model, state_dir, warmup};
+pub use program::{CommandReading, NamedModel, NoModel, Nodes, Preload, Program};
 #[cfg(test)]
 use resolve::resolve;
-pub use resolve::{
-    DEFAULT_STATE_DIR, PeersOnly, log, model_dir, peers_without_model, resolve_for, resolve_json, state_dir,
-    warmup,
-};
+pub use resolve::{log, resolve_for, resolve_json};
 pub use service::{SERVICE_ENVIRONMENT, service_variables};
 pub use settings::{
-    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DiskCopy, EvictionLimits, Log, LogFormat,
-    LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,
+    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DEFAULT_STATE_DIR, DiskCopy, EvictionLimits, Log,
+    LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,
 };
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;

@@ -20,9 +20,12 @@ use super::config_file::{keep_machine_keys, remove_placeholders, set, take};
 use super::flags::VARIABLES;
 use super::keys::Object;
 use super::layer::Layer;
-use super::program::{CommandReading, NamedModel, NoModel, Program, Unreadable};
+use super::program::{CommandReading, NamedModel, NoModel, Program};
 use super::source_url::{self, SourceUrl};
-use super::{ChosenVersion, Environment, Error, Flags, LocalCopy, Subcommand, Volume, Weights, keys, values};
+use super::{
+    ChosenVersion, Environment, Error, Flags, LocalCopy, Subcommand, Unreadable, Volume, Weights, keys,
+    values,
+};
 use ossc_base::env_vars;
 use ossc_origin::OSS;
 

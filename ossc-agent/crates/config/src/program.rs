@@ -7,7 +7,7 @@ use std::ffi::OsString;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Environment, LocalCopy};
+use crate::{Environment, LocalCopy, Unreadable};
 use ossc_spec::{ProgramMemory, Weights};
 
 /// All that the PROGRAM's command line and environment tell.
@@ -137,13 +137,4 @@ impl NoModel {
     pub fn because(reason: String) -> Self {
         Self { reason, ..Self::default() }
     }
-}
-
-/// A URL in an engine's command that the engine cannot read, and that gets no local copy.
-#[derive(Debug)]
-pub struct Unreadable {
-    /// The engine and the URL.
-    pub argument: String,
-    /// Why there is no local copy.
-    pub reason: String,
 }

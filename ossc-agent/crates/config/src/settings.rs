@@ -23,6 +23,8 @@ use ossc_spec::LoadSpec;
 
 /// Configuration file that is read without `--config`, if it exists.
 pub const DEFAULT_CONFIG_PATH: &str = "/etc/oss-connector/config.json";
+/// State directory, unless a setting names another.
+pub const DEFAULT_STATE_DIR: &str = "/var/lib/ossc";
 
 /// The validated settings of a command. Dereferences to its [`LoadSpec`], the part that the download itself needs.
 ///

@@ -10,7 +10,7 @@ const CONFIGURATION: &str = include_str!("../../../../../docs/reference/configur
 const SOURCES: &str = include_str!("../../../../../docs/reference/sources.md");
 const CHART_SCHEMA: &str = include_str!("../../../../../packaging/helm/ossc/values.schema.json");
 /// Files that read variables.
-const READERS: [&str; 13] = [
+const READERS: [&str; 19] = [
     include_str!("../../../origin/src/sources/azure/identity.rs"),
     include_str!("../../../origin/src/sources/azure/settings.rs"),
     include_str!("../../../origin/src/sources/oci.rs"),
@@ -21,6 +21,12 @@ const READERS: [&str; 13] = [
     include_str!("../flags.rs"),
     include_str!("../merge.rs"),
     include_str!("../resolve.rs"),
+    include_str!("../resolve/agent.rs"),
+    include_str!("../resolve/folder.rs"),
+    include_str!("../resolve/load.rs"),
+    include_str!("../resolve/monitoring.rs"),
+    include_str!("../partial.rs"),
+    include_str!("../resolve/warnings.rs"),
     include_str!("../source.rs"),
     include_str!("../peers.rs"),
     include_str!("../url_cache.rs"),

@@ -1,4 +1,4 @@
-//! Tests of what a URL means to a program, and of the URLs that an engine cannot read.
+//! Tests of the paths that replace URLs, and of URLs that engines cannot read.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
