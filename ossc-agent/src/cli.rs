@@ -77,7 +77,8 @@ enum CliCommand {
     Download(Box<download::Download>),
     /// List and remove the models that `run` has cached from object stores
     ///
-    /// OSSC_CACHE_DIR sets the location of the cache. Models from a hub are in the cache of its client: see `hf cache`.
+    /// OSSC_CACHE_DIR sets the location of the cache, and OSSC_CACHE_SIZE its budget. Models from a hub are in the
+    /// cache of its client: see `hf cache`.
     #[command(subcommand)]
     Cache(cache::Cache),
     /// Install or remove the library that replaces the OSS Connector

@@ -85,9 +85,9 @@ pub enum Error {
     /// The status server cannot listen on this address.
     #[error("cannot listen on {address} for --http; hint: choose another address or port")]
     Http { address: SocketAddr, source: io::Error },
-    /// The folder of a URL in the user's cache cannot be used.
-    #[error("cannot write in {}; hint: set OSSC_CACHE_DIR to another directory", path.display())]
-    Cache { path: PathBuf, source: io::Error },
+    /// The user's cache cannot be written, or lacks the version that the command names.
+    #[error(transparent)]
+    Cache(ossc_url_cache::Error),
     /// A command needs a model that the user's cache lacks.
     #[error(
         "the cache has no model of {url} from this endpoint; hint: `ossc-agent cache ls` lists its models"
@@ -111,6 +111,15 @@ macro_rules! from_parts_of_load {
     )*};
 }
 from_parts_of_load!(ossc_modeldir, ossc_origin, ossc_peer, ossc_sys);
+
+impl From<ossc_url_cache::Error> for Error {
+    fn from(error: ossc_url_cache::Error) -> Self {
+        match error {
+            ossc_url_cache::Error::Load(error) => Self::Load(error),
+            error => Self::Cache(error),
+        }
+    }
+}
 
 /// Why a file cannot be in a manifest.
 #[derive(Debug, thiserror::Error)]

@@ -10,3 +10,4 @@ pub mod cli;
 mod error;
 mod run;
 mod sudo;
+mod url_cache;

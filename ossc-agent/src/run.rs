@@ -5,7 +5,7 @@
 //!
 //! The [launcher](launch::Launcher) takes these steps:
 //!
-//! 1. It makes a plan for each model that the command names (`model`). If the command names a URL, `url_cache` chooses
+//! 1. It makes a plan for each model that the command names (`model`). If the command names a URL, the cache chooses
 //!    the folder for the files.
 //! 2. It chooses how the program waits (`choice`), and starts that way (`ways`).
 //! 3. It hands the work that continues beside the program to the [loader](loader::Loader).
@@ -16,6 +16,7 @@
 mod abandoned_load;
 pub(crate) mod caller;
 pub(crate) mod choice;
+mod cleaner;
 pub(crate) mod facts;
 pub(crate) mod forecast;
 pub(crate) mod launch;
@@ -29,6 +30,5 @@ mod ready;
 mod reasons;
 mod serve;
 pub(crate) mod sidecar;
-pub(crate) mod url_cache;
 mod warnings;
 pub(crate) mod ways;

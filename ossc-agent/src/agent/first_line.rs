@@ -56,7 +56,10 @@ pub(crate) enum FirstLine<'a> {
 impl FirstLine<'_> {
     /// Logs the line for the model of `spec`.
     pub(crate) fn log(self, spec: &LoadSpec) {
-        tracing::info!(target: RUN_TARGET, event = "way_chosen", way = self.way(), "{}", self.text(spec));
+        let way = self.way();
+        let version_id = spec.version_id.as_deref().filter(|_| way != "alone");
+        let prefix = version_id.map(|id| format!("version {id}: ")).unwrap_or_default();
+        tracing::info!(target: RUN_TARGET, event = "way_chosen", way, version_id, "{prefix}{}", self.text(spec));
     }
 
     /// Returns the name of the way in which the program starts, for the field `way` of the log event.

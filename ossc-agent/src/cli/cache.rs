@@ -3,27 +3,30 @@
 //! When ossc loads a URL such as `s3://bucket/model` for a user, it keeps each version of the model in that user's
 //! cache. The command shows these versions as entries, from all of the cache's roots.
 //!
-//! Results go to standard output, errors to standard error. `run/url_cache/entries.rs` accesses the files.
+//! Results go to standard output, errors to standard error. The crate `url-cache` accesses the files.
 
-use std::cmp::Reverse;
-use std::collections::HashSet;
+mod owner;
+
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
+use jiff::{Span, SpanRelativeTo, Timestamp};
 use serde_json::{Value, json};
 
 use super::exit::{self, Exit};
-use super::message::{print_all, print_result};
+use super::message::{print_all, print_message, print_result};
+use crate::agent::download::block_on;
 use crate::agent::is_whole_in_memory;
-use crate::run::url_cache::entries::{self, Entry};
 use ossc_base::{ByteSize, error_chain};
-use ossc_config::{Environment, UrlCache};
-use ossc_modeldir::has_user_files;
+use ossc_config::{Environment, Flags, UserCache};
+use ossc_url_cache::entries::{self, Entry, Remover};
+use ossc_url_cache::prune::{self, Limits};
 
 /// Subcommands of `ossc-agent cache`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Cache {
-    /// List each version of each URL with its size, last use and state
+    /// List each version of each URL with its id, size, last use and state
     #[command(alias = "list")]
     Ls {
         /// Print JSON
@@ -32,7 +35,7 @@ pub(super) enum Cache {
     },
     /// Remove models, except for those in use
     Rm {
-        /// A URL for all its versions, or the folder of one version
+        /// A URL or a prefix of URLs for all their versions, or the id or the folder of one version
         #[arg(value_name = "MODEL", required = true)]
         models: Vec<String>,
 
@@ -41,7 +44,21 @@ pub(super) enum Cache {
         dry_run: bool,
     },
     /// Remove interrupted downloads and earlier versions, except for those in use
+    ///
+    /// With a limit, whole models go too, if their source still has them.
     Prune {
+        /// Only look at these URLs or prefixes
+        #[arg(value_name = "MODEL")]
+        models: Vec<String>,
+
+        /// Also remove the models that were not used for this long, such as 30d or 12h
+        #[arg(long, value_name = "AGE", value_parser = parse_age)]
+        older_than: Option<Duration>,
+
+        /// Also remove the least recently used models, until the rest has at most this size, such as 500G
+        #[arg(long, value_name = "SIZE")]
+        max_size: Option<ByteSize>,
+
         /// Print what would be removed, and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -50,85 +67,116 @@ pub(super) enum Cache {
     Dir,
 }
 
+fn parse_age(text: &str) -> Result<Duration, &'static str> {
+    let span = text.trim().to_ascii_lowercase().parse::<Span>();
+    let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+    duration.and_then(Duration::try_from).or(Err("write an age such as 2w, 30d or 12h"))
+}
+
 impl Cache {
     /// Runs the subcommand.
     pub(super) fn run(self) -> Exit {
-        let roots = match roots() {
-            Ok(roots) => roots,
-            Err(exit) => return exit,
+        let cache = match user_cache() {
+            Ok(cache) => cache,
+            Err(error) => return exit::with_message(error, Exit::USAGE),
         };
-        let mut entries = entries::list(&roots);
 
         match self {
             // There is always a first root, and new models go there.
-            Self::Dir => print_result(roots[0].display()),
-            Self::Ls { json: false } => print_table(&entries),
+            Self::Dir => print_result(cache.roots[0].display()),
+            Self::Ls { json: false } => print_table(&entries::list(&cache.roots)),
             Self::Ls { json: true } => {
-                let list = Value::from_iter(entries.iter().map(as_json));
+                let list = Value::from_iter(entries::list(&cache.roots).iter().map(as_json));
                 if let Err(error) = print_all(format!("{list:#}\n")) {
                     return exit::output_error(&error);
                 }
             }
             Self::Rm { models, dry_run } => {
-                let is_cached = |name: &str| entries.iter().any(|entry| entry.has_name(name));
-                if let Some(unknown) = models.iter().find(|name| !is_cached(name)) {
-                    let text = format!(
-                        "the cache has no model {unknown}; hint: `ossc-agent cache ls` lists its models"
-                    );
-                    return exit::with_message(text, Exit::USAGE);
-                }
-                entries.retain(|entry| models.iter().any(|name| entry.has_name(name)));
-                return remove(&entries, dry_run);
+                return named_entries(&cache, &models)
+                    .map_or_else(|exit| exit, |named| remove(&named, dry_run));
             }
-            Self::Prune { dry_run } => {
-                entries.sort_by_key(|entry| Reverse(entry.last_listed));
-                // Reduce `entries` to those that should be removed. The versions of one model form a *series*, whose
-                // newest complete version must stay. The newest entries come first, so `insert` returns true for
-                // exactly that version.
-                let mut seen_series = HashSet::new();
-                entries.retain(|entry| {
-                    let is_newest_complete = entry.is_complete && seen_series.insert(entry.series.clone());
-                    !is_newest_complete && !entry.is_in_use
-                });
-                return remove(&entries, dry_run);
+            Self::Prune { models, older_than, max_size, dry_run } => {
+                let limits = Limits { age: older_than, size: max_size.map(|ByteSize(bytes)| bytes) };
+                return prune(&cache, &models, limits, dry_run);
             }
         }
         Exit::SUCCESS
     }
 }
 
-/// The newest model directory of a URL, for `status`.
-pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
-    let roots = UrlCache::roots(&Environment::from_process()).ok()?;
-    let newest = entries::list(&roots).into_iter().find(|entry| entry.has_name(url))?;
-    Some(newest.model_dir)
+fn user_cache() -> Result<UserCache, ossc_config::Error> {
+    UserCache::of(&Flags::default(), &Environment::from_process())
 }
 
-fn roots() -> Result<Vec<PathBuf>, Exit> {
-    UrlCache::roots(&Environment::from_process()).map_err(|error| exit::with_message(error, Exit::USAGE))
+/// The newest model directory of a URL, for `status`.
+pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
+    let entries = entries::list_if(&user_cache().ok()?.roots, |cached| cached == url.trim_end_matches('/'));
+    Some(entries.into_iter().next()?.model_dir)
+}
+
+/// The entries with these names. Fails if a name matches none.
+fn named_entries(cache: &UserCache, names: &[String]) -> Result<Vec<Entry>, Exit> {
+    let mut entries = entries::list(&cache.roots);
+    let is_cached = |name: &str| entries.iter().any(|entry| entry.has_name(name));
+    if let Some(unknown) = names.iter().find(|name| !is_cached(name)) {
+        return Err(exit::with_message(owner::explain(unknown, &cache.roots), Exit::USAGE));
+    }
+
+    entries.retain(|entry| names.iter().any(|name| entry.has_name(name)));
+    Ok(entries)
+}
+
+fn prune(cache: &UserCache, names: &[String], limits: Limits, is_dry_run: bool) -> Exit {
+    if !names.is_empty()
+        && let Err(exit) = named_entries(cache, names)
+    {
+        return exit;
+    }
+
+    let is_wanted = |entry: &Entry| names.is_empty() || names.iter().any(|name| entry.has_name(name));
+    let pruning = match block_on(async { Ok(prune::plan(cache, limits, is_wanted).await) }) {
+        Ok(pruning) => pruning,
+        Err(error) => return exit::with_message(error_chain(&error), exit::from_error(&error)),
+    };
+
+    for entry in &pruning.unconfirmed {
+        print_message(format_args!(
+            "kept {}: its source no longer has the model, or cannot be asked with the current settings; \
+             hint: `ossc-agent cache rm` removes it all the same",
+            describe(entry)
+        ));
+    }
+    remove(&pruning.removed, is_dry_run)
+}
+
+fn describe(entry: &Entry) -> String {
+    format!("{} ({}) in {}", entry.url, ByteSize(entry.bytes), entry.model_dir.display())
 }
 
 /// Removes the entries, and continues after an entry that cannot be removed.
 fn remove(entries: &[Entry], is_dry_run: bool) -> Exit {
     let mut exit = Exit::SUCCESS;
-    let verb = if is_dry_run { "would remove" } else { "removed" };
-    for entry in entries {
-        let model = format!("{} ({}) in {}", entry.url, ByteSize(entry.bytes), entry.model_dir.display());
-        let exception = if has_user_files(&entry.model_dir) {
-            ", except for the files that you have added or changed"
-        } else {
-            ""
-        };
+    let mut remover = Remover::new(is_dry_run);
+    let [removed, freed] = if is_dry_run { ["would remove", "would free"] } else { ["removed", "freed"] };
 
-        let result = if is_dry_run { entry.check_unused() } else { entry.remove() };
-        match result {
-            Ok(()) => print_result(format!("{verb} {model}{exception}")),
+    for entry in entries {
+        let model = describe(entry);
+        let exception =
+            if entry.has_user_files() { ", except for the files that you have added or changed" } else { "" };
+
+        match remover.remove(entry) {
+            Ok(()) => print_result(format!("{removed} {model}{exception}")),
             Err(error) => {
-                exit =
-                    exit::with_message(format!("cannot remove {model}: {}", error_chain(&error)), Exit::LOCAL)
+                exit = exit::with_message(
+                    format!("cannot remove {model}: {}", error_chain(&error)),
+                    Exit::LOCAL,
+                );
             }
         }
     }
+
+    // Standard output has a line for each entry, and nothing else.
+    print_message(format_args!("{freed} {}", ByteSize(remover.freed_bytes)));
     exit
 }
 
@@ -140,44 +188,78 @@ fn is_in_memory(entry: &Entry) -> bool {
     ossc_load::runtime().is_ok_and(|runtime| runtime.block_on(is_whole_in_memory(&entry.model_dir)))
 }
 
+/// The time of the last use, in whole seconds.
+fn last_use(entry: &Entry) -> String {
+    format!("{:.0}", Timestamp::try_from(entry.last_used).unwrap_or_default())
+}
+
 fn as_json(entry: &Entry) -> Value {
     json!({
         "url": entry.url,
+        "version": entry.id,
         "model_dir": entry.model_dir.to_string_lossy(),
         "bytes": entry.bytes,
-        // `.0` omits the fractions of a second.
-        "last_used": format!("{:.0}", entry.last_used),
+        "last_used": last_use(entry),
         "complete": entry.is_complete && !entry.is_modified,
         "modified": entry.is_modified,
         "in_memory": is_in_memory(entry),
         "in_use": entry.is_in_use,
+        "pinned": entry.is_pinned,
     })
 }
 
+fn state(entry: &Entry) -> String {
+    let files = if entry.is_modified {
+        "modified"
+    } else if entry.is_complete {
+        "complete"
+    } else if is_in_memory(entry) {
+        "in memory"
+    } else {
+        "incomplete"
+    };
+    let usage = if entry.is_in_use { ", in use" } else { "" };
+    let pin = if entry.is_pinned { ", pinned" } else { "" };
+    format!("{files}{usage}{pin}")
+}
+
 fn print_table(entries: &[Entry]) {
-    let width = entries.iter().map(|entry| entry.url.len()).max().unwrap_or(0);
-    let print_row = |[url, size, used, state, folder]: [&str; 5]| {
-        print_result(format!("{url:width$}  {size:>10}  {used:20}  {state:18}  {folder}"));
+    let states: Vec<_> = entries.iter().map(state).collect();
+    let url_width = entries.iter().map(|entry| entry.url.len()).max().unwrap_or(0);
+    let state_width = states.iter().map(String::len).max().unwrap_or(0);
+    let print_row = |[url, id, size, used, state, folder]: [&str; 6]| {
+        print_result(format!(
+            "{url:url_width$}  {id:8}  {size:>10}  {used:20}  {state:state_width$}  {folder}"
+        ));
     };
 
-    print_row(["URL", "SIZE", "LAST USE", "STATE", "FOLDER"]);
-    for entry in entries {
-        let state = if entry.is_modified {
-            "modified"
-        } else if entry.is_complete {
-            "complete"
-        } else if is_in_memory(entry) {
-            "in memory"
-        } else {
-            "incomplete"
-        };
-        let usage = if entry.is_in_use { ", in use" } else { "" };
+    print_row(["URL", "VERSION", "SIZE", "LAST USE", "STATE", "FOLDER"]);
+    for (entry, state) in entries.iter().zip(&states) {
         print_row([
             &entry.url,
+            entry.id.as_deref().unwrap_or("-"),
             &ByteSize(entry.bytes).to_string(),
-            &format!("{:.0}", entry.last_used),
-            &format!("{state}{usage}"),
+            &last_use(entry),
+            state,
             &entry.model_dir.to_string_lossy(),
         ]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_age_has_a_unit() {
+        let hours = |text| parse_age(text).map(|age| age.as_secs() / 3600);
+        for (text, wanted) in
+            [("12h", 12), ("30d", 720), (" 2W ", 336), ("7 days", 168), ("1d 12h", 36), ("0s", 0)]
+        {
+            assert_eq!(hours(text), Ok(wanted), "{text}");
+        }
+        for text in ["", "30", "-1d", "soon", "1 month"] {
+            assert!(hours(text).is_err(), "{text}");
+        }
     }
 }

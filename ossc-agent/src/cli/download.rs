@@ -13,7 +13,7 @@ use super::message::{print_all, print_message, print_result};
 use super::verify;
 use crate::agent::download::StopSignals;
 use crate::agent::{self, Outcome};
-use crate::run::url_cache;
+use crate::url_cache;
 use ossc_base::{ByteSize, error_chain};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LogLevel, Subcommand};
 use ossc_doctor::{CommandForecast, Fate, ModelForecast};

@@ -10,7 +10,7 @@ use std::process::{ExitCode, Termination};
 use super::logging::FATAL_ERROR;
 use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
-use crate::run::url_cache;
+use crate::url_cache;
 use ossc_base::error_chain;
 use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
@@ -132,7 +132,7 @@ pub(super) const NO_LOG_ON_STDERR: bool = false;
 /// (`log_on_stderr`).
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     // If the error is a lack of space, `explain` adds a hint about unused models that could be removed.
-    let message = url_cache::entries::explain(error);
+    let message = url_cache::explain(error);
     tracing::error!(name: FATAL_ERROR, event = "agent_failed", "{message}");
     if !log_on_stderr {
         print_error(&message);
@@ -148,7 +148,7 @@ pub(super) fn from_error(error: &Error) -> Exit {
         Error::Manifest(_)
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
-        | Error::Cache { .. }
+        | Error::Cache(_)
         | Error::NotCached { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         // The gate is the fanotify listener that makes readers wait for missing bytes.
@@ -183,6 +183,7 @@ fn load_error_status(error: &ossc_load::Error) -> u8 {
         | Error::MissingOffline { .. }
         | Error::NotEnoughMemory { .. }
         | Error::NoCopy { .. }
+        | Error::OverBudget { .. }
         | Error::TmpfsBeyondLimit { .. }
         | Error::TooManyFiles { .. }
         | Error::Destination(_) => 4,

@@ -42,7 +42,7 @@ const GROUPS: [Group; 8] = [
     Group {
         heading: "Source",
         shown: "exclude region offline",
-        hidden: "addressing path_style cname signature_version request_payer",
+        hidden: "model_version addressing path_style cname signature_version request_payer",
     },
     Group { heading: "Credentials", shown: "credentials credentials_file profile", hidden: "ecs_role" },
     Group {

@@ -269,7 +269,7 @@ impl Visit for TextVisitor<'_> {
 
     fn record_str(&mut self, field: &Field, value: &str) {
         match field.name() {
-            "event" | "way" => {}
+            "event" | "way" | "version_id" => {}
             "message" => self.record_debug(field, &format_args!("{value}")),
             _ => {
                 // `record_debug` puts a string in quotes. Remove the hints first, or the closing quote would be cut off

@@ -11,7 +11,7 @@ use super::exit::{self, Exit};
 use super::logging;
 use super::message::{HINT_PREFIX, one_line, print_all, print_message};
 use crate::agent::{self, FileReport, Report, Status};
-use crate::run::url_cache;
+use crate::url_cache;
 use ossc_base::{ByteSize, Object};
 use ossc_config::{AccessFlags, Config, Environment, Flags, LoadSpec, LogLevel, VolumeLayout};
 

@@ -14,11 +14,10 @@ use super::launch::{self, Means};
 use super::model::Model;
 use super::preload::library::LdPreload;
 use super::reasons::{NoAgent, Reasons};
-use super::url_cache::forecast::{self as cache, FutureDir, Prospect};
-use super::url_cache::version::IfIncomplete;
 use super::ways;
 use crate::agent::download::block_on;
 use crate::error::Error;
+use crate::url_cache::forecast::{self as cache, FutureDir, Prospect};
 use ossc_base::error_chain;
 use ossc_config::{Environment, Flags};
 use ossc_doctor::{Fate, ModelForecast};
@@ -26,6 +25,7 @@ use ossc_load::download::{Forecast, Target};
 use ossc_load::version::Basis;
 use ossc_load::{Agent, Destination, Place, Purpose};
 use ossc_origin::Observers;
+use ossc_url_cache::IfIncomplete;
 
 /// Where execvp(3) looks for a program if `PATH` is not set.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";

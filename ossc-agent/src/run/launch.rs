@@ -17,17 +17,17 @@ use super::preload::connector;
 use super::preload::library::LdPreload;
 use super::program::{self, Variables};
 use super::reasons::{NoAgent, Reasons};
-use super::url_cache::entries;
-use super::url_cache::placement::Contents;
 use super::ways::attempt::Attempt;
 use super::{facts, serve, warnings, ways};
 use crate::agent::{FirstLine, Outcome, RUN_VARIABLES};
 use crate::error::Error;
+use crate::url_cache;
 use ossc_config::{Config, Environment, Flags, HubClient};
 use ossc_load::Destination;
 use ossc_sys::command::exit_status;
 use ossc_sys::log_file::LogFile;
 use ossc_sys::start_state;
+use ossc_url_cache::Contents;
 
 /// Why the second model of a command gets neither an agent nor the library.
 const FIRST_MODEL_ONLY: &str = "reads can wait in the kernel only for the first model";
@@ -265,7 +265,7 @@ fn after_error(config: &Config, error: Error) -> Result<Next, Error> {
     if !may_start_alone(config, &error) {
         return Err(error);
     }
-    Ok(start_alone(config, &entries::explain(&error)))
+    Ok(start_alone(config, &url_cache::explain(&error)))
 }
 
 /// Like [`after_error`], for a load that failed in another process. That process has logged its error, and has exited

@@ -46,7 +46,7 @@ pub(crate) enum Phase {
     Sidecar(Box<ModelSettings>),
     /// Serve the complete model to peers, and its metrics, while the program runs.
     Serve(Box<ModelSettings>),
-    /// Remove a model's earlier versions from the cache, once the programs that use those versions have exited.
+    /// Remove a model's needless versions from the cache, once the programs that use those versions have exited.
     Clean(Box<ModelSettings>),
     /// Report when the program is ready. `began_ns` is the start of `run` on the monotonic clock.
     Time { folder: OsString, began_ns: u64 },

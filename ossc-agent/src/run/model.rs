@@ -6,17 +6,18 @@
 
 use super::choice::PlanFacts;
 use super::loader::{LoadJob, Loader, Phase};
-use super::url_cache::cleaner;
-use super::url_cache::placement::{self, Contents};
-use super::url_cache::version::{self, IfIncomplete};
+use super::program;
 use crate::agent::download::unless_stopped;
 use crate::agent::telemetry::Telemetry;
 use crate::error::Error;
+use crate::url_cache;
 use ossc_base::Object;
 use ossc_config::{ChosenVersion, Config, Environment, Flags, ModelSettings};
 use ossc_load::download::Target;
 use ossc_load::other_users::has_earlier_weights;
 use ossc_load::{Place, Plan, Purpose, SavedListing, SourceAnswer};
+use ossc_url_cache::retention::expects_surplus;
+use ossc_url_cache::{Contents, IfIncomplete, Placed};
 
 /// A model that the program's command line names.
 pub(crate) struct Model {
@@ -49,7 +50,7 @@ impl Model {
     /// version. `contents` says whether a new directory starts empty, or with links to equal files of other versions.
     /// Does nothing if the model's directory is already known.
     ///
-    /// If a `loader` is given, it removes the earlier versions as they become unused.
+    /// If a `loader` is given, it removes the needless versions as they become unused.
     pub(super) fn choose_directory(
         &mut self,
         contents: Contents,
@@ -60,18 +61,25 @@ impl Model {
 
         // `config` serves both as the settings of the audit log and as the description of the load. If the source's
         // model is incomplete, use the newest complete version in the cache.
-        let listed = version::plan(config, config, cache, IfIncomplete::UseCopy);
-        let version = unless_stopped(async { Ok(listed.await?) })?;
-        let chosen = placement::choose_for_program(cache, &version, contents)?;
+        let (placed, answer) = unless_stopped(async {
+            let version = url_cache::plan(config, config, cache, IfIncomplete::UseCopy).await?;
+            Ok((ossc_url_cache::place(config, cache, &version, contents).await?, version.answer))
+        })?;
+
+        let Placed { chosen, reservation, .. } = placed;
+        if let Some(reservation) = reservation {
+            program::bequeath(reservation)
+                .map_err(ossc_sys::Error::context("reserve the model for the program"))?;
+        }
 
         if let Some(loader) = loader
-            && cleaner::has_earlier_versions(cache)
+            && expects_surplus(cache)
         {
-            // A failure to start the cleaner is harmless, because the next `run` then removes the earlier versions.
+            // A failure to start the cleaner is harmless, because the next `run` then removes these versions.
             loader.begin(Phase::Clean(Box::new(self.settings.clone()))).ok();
         }
 
-        self.use_version(chosen, version.answer)
+        self.use_version(chosen, answer)
     }
 
     /// Gives the model the directory of a version. `answer` is the listing from which that version was chosen.

@@ -65,8 +65,15 @@ pub(super) fn mark_version_in_use(config: &Config) {
 
     if let Some(lock) = VersionLock::mark_in_use(&config.files.model_dir, &config.urls()) {
         // An error is tolerable: without the lock, a later `run` still notices the files that the program has open.
-        fcntl(lock, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR)).ok();
+        bequeath(lock).ok();
     }
+}
+
+/// Keeps a lock until this process, its program and their children have exited.
+pub(super) fn bequeath(lock: impl std::os::fd::AsFd) -> std::io::Result<()> {
+    // The duplicate has a number that shell scripts do not use. It is never closed, and stays open across execve(2).
+    fcntl(lock, FcntlArg::F_DUPFD(FIRST_DESCRIPTOR))?;
+    Ok(())
 }
 
 /// Returns the name and value of the environment variable by which a [`Lifeline`] finds the descendants of `program`.

@@ -30,8 +30,6 @@ use super::loader::{Context, Loader, Phase};
 use super::model::Model;
 use super::program::{Lifeline, POLL_INTERVAL};
 use super::serve;
-use super::url_cache::cleaner;
-use super::url_cache::placement::Contents;
 use crate::agent::RUN_TARGET;
 use crate::agent::download::{StopSignals, block_on, log_completion, unless_stopped};
 use crate::agent::monitor::Monitor;
@@ -41,6 +39,7 @@ use ossc_base::{ByteSize, error_chain};
 use ossc_config::{Config, HubClient, ModelSettings, WaitMode};
 use ossc_load::Plan;
 use ossc_load::download::{DownloadObserver, Target, download_from};
+use ossc_url_cache::{Contents, retention};
 
 /// How long the loader may finish its blocks and uploads before it is killed. A kill loses only blocks in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -251,7 +250,7 @@ fn try_load(settings: &ModelSettings, sidecar: &Lifeline, claim: &mut Claim) -> 
     }
 
     if let Some(cache) = &url_cache {
-        cleaner::remove_unused(cache);
+        retention::remove_surplus(cache);
     }
     if serve::is_wanted(&config) {
         // Serve the model for as long as the sidecar runs, or until the takeover stops this process.

@@ -214,7 +214,8 @@ def start(
         command.append(f"--endpoint={endpoint}")
     if offline:
         command.append("--offline")
-    variables = {**os.environ, **(env or {})}
+    # A model that a program asks for may be evicted once it is released.
+    variables = {**os.environ, **(env or {}), "OSSC_UNPINNED": "1"}
     if cache_dir is not None:
         variables["OSSC_CACHE_DIR"] = os.fspath(cache_dir)
     return Load([*command, *args], variables, progress)

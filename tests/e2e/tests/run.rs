@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod abandoned;
+mod cache;
 mod cache_contents;
 mod commands;
 pub(crate) mod conda;

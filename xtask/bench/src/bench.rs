@@ -16,6 +16,7 @@
 mod agent;
 mod bar_chart;
 mod baseline;
+mod cache;
 mod columns;
 mod comparison;
 mod complete;
@@ -144,6 +145,9 @@ pub(crate) struct Args {
     /// Instead, time starts whose model is complete, with `run` and without, and count their requests; writes docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "columns", "tool"])]
     complete: bool,
+    /// Instead, start the next release of a cached model beside s5cmd, and a model among 2,000; writes docs/bench/starts.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
+    cache: bool,
     /// Instead, download from a real MinIO, whose only checksum is MD5, beside s5cmd; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
     minio: bool,
@@ -269,6 +273,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (args.columns.is_empty().then_some(SCALING), scaling::report(args, &conditions, scratch.path()))
     } else if args.complete {
         (Some(STARTS), complete::report(args, &conditions))
+    } else if args.cache {
+        (Some(STARTS), cache::report(args, &conditions, scratch.path()))
     } else if args.large {
         (Some(LARGE), large::report(args, &conditions, scratch.path()))
     } else if args.tcp {

@@ -60,6 +60,9 @@ pub const OSSC_STS_ENDPOINT: &str = "OSSC_STS_ENDPOINT";
 /// Overrides the location of the cache for models from stores.
 pub const OSSC_CACHE_DIR: &str = "OSSC_CACHE_DIR";
 
+/// Limits the size of that cache.
+pub const OSSC_CACHE_SIZE: &str = "OSSC_CACHE_SIZE";
+
 /// The directory for state that outlives a run, such as the order in which a program read its files. Same as
 /// `--state-dir`.
 pub const OSSC_STATE_DIR: &str = "OSSC_STATE_DIR";
@@ -165,6 +168,11 @@ pub mod internal {
     ///
     /// The value is the program's process id, a hyphen, and a secret random number.
     pub const OSSC_TREE: &str = "OSSC_TREE";
+
+    // From the Python package.
+
+    /// Keeps `download --cache` from pinning its model, because a program has asked for it, and not the user.
+    pub const OSSC_UNPINNED: &str = "OSSC_UNPINNED";
 
     // Across an execve(2) of ossc itself.
 

@@ -99,6 +99,12 @@ impl Environment {
         home.map(PathBuf::from).or_else(from_passwd)
     }
 
+    /// Whether this process runs in a Kubernetes pod. The kubelet sets the variable in every container, even with
+    /// `enableServiceLinks: false`.
+    pub(super) fn is_in_pod(&self) -> bool {
+        self.get("KUBERNETES_SERVICE_HOST").is_some()
+    }
+
     /// The user for whom sudo started this process.
     #[must_use]
     pub fn sudo_caller(&self) -> Option<ossc_modeldir::Owner> {

@@ -240,6 +240,11 @@ pub struct Flags {
     #[serde(deserialize_with = "switch")]
     pub offline: bool,
 
+    /// Use this version of a cached URL, and never another; `ossc-agent cache ls` lists the ids
+    #[arg(long, value_name = "ID")]
+    #[serde(skip)]
+    pub model_version: Option<String>,
+
     /// Keep files that were edited after they were loaded, instead of renaming them and loading the objects again
     #[arg(long)]
     #[serde(deserialize_with = "switch")]
@@ -408,6 +413,11 @@ impl Flags {
     pub fn is_for_targets(&self) -> bool {
         let has_targets = !self.pids.is_empty() || !self.cgroups.is_empty();
         has_targets && self.command.is_empty()
+    }
+
+    /// The value of `--model-version`, which concerns the main model, and not an adapter beside it.
+    pub(crate) fn named_version(&self) -> Option<&str> {
+        self.model_version.as_deref().filter(|_| self.model_index == 0)
     }
 
     /// The names of the options that are given, such as `--threads`. A command after `--` is named `PROGRAM`.

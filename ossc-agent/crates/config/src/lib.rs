@@ -11,6 +11,7 @@
 //! the names of JSON keys and environment variables. The exception is the variables of one kind of store, such as S3,
 //! which the crate `origin` defines.
 
+mod budget;
 mod config_file;
 mod env;
 mod error;
@@ -23,6 +24,7 @@ mod hub;
 mod keys;
 mod layer;
 mod local_command;
+mod locate;
 mod merge;
 mod model_settings;
 mod partial;
@@ -39,15 +41,18 @@ pub mod source_url;
 mod url_cache;
 mod url_text;
 mod values;
+mod words;
 
+pub use budget::Budget;
 pub use env::Environment;
 pub use error::{Error, Unreadable};
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
 pub use gguf_url::whole_series;
 pub use local_command::{LocalCommand, LocalCopy, PATH_MARK, Word};
+pub use locate::locate;
 pub use model_settings::ModelSettings;
 pub use ossc_spec::{
-    CopyRule, Hub, HubCache, HubClient, LoadSpec, VolumeLayout, WaitMode, Weights, is_commit,
+    CopyRule, Hub, HubCache, HubClient, LoadSpec, OverBudget, VolumeLayout, WaitMode, Weights, is_commit,
 };
 pub use partial::{PeersOnly, model_dir, peers_without_model, state_dir, warmup};
 pub use program::{CommandReading, NamedModel, NoModel, Nodes, Preload, Program};
@@ -56,12 +61,13 @@ use resolve::resolve;
 pub use resolve::{log, resolve_for, resolve_json};
 pub use service::{SERVICE_ENVIRONMENT, service_variables};
 pub use settings::{
-    Addressing, AgentSettings, Config, DEFAULT_CONFIG_PATH, DEFAULT_STATE_DIR, DiskCopy, EvictionLimits, Log,
-    LogFormat, LogLevel, OnChange, RunSettings, SecretVariables, Targets, Volume,
+    AgentSettings, Config, DEFAULT_CONFIG_PATH, DEFAULT_STATE_DIR, EvictionLimits, Log, RunSettings,
+    SecretVariables, Targets, Volume,
 };
 pub use source::{secret_variables, secret_variables_of};
 pub use source_url::is_repository;
-pub use url_cache::{ChosenVersion, UrlCache};
+pub use url_cache::{ChosenVersion, UrlCache, UserCache, VERSION_ID_DIGITS};
+pub use words::{Addressing, DiskCopy, LogFormat, LogLevel, OnChange};
 
 #[cfg(test)]
 mod tests;

@@ -86,7 +86,8 @@ pub(super) fn check(flags: &Flags, merged: &Merged, env: &Environment) -> Result
             named_by: merged.named_by.clone(),
             is_companion: program.is_companion(),
             local_command: None,
-            can_read_url: program.local_copy.as_ref().is_some_and(|copy| copy.can_read_url),
+            can_read_url: program.local_copy.as_ref().is_some_and(|copy| copy.can_read_url)
+                && flags.named_version().is_none(),
             url_cache,
             chosen_version: merged.chosen_version.clone(),
             preload: program.preload,

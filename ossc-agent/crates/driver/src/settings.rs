@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::Error;
 use super::shares::Share;
-use ossc_base::ByteSize;
+use ossc_config::Budget;
 
 /// The folder with the links to models whose files are visible. A reboot empties this folder.
 pub(super) const RUN_DIR: &str = "/run/ossc";
@@ -199,55 +199,5 @@ impl Model {
     /// Whether a node with these labels should download the model.
     pub(super) fn is_for(&self, labels: &BTreeMap<String, String>) -> bool {
         self.node_selector.iter().all(|(name, value)| labels.get(name) == Some(value))
-    }
-}
-
-/// Maximum total size of the copies on one disk, or in memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
-pub(super) enum Budget {
-    Bytes(u64),
-    /// A percentage of the file system, or of the node's memory.
-    Percent(u64),
-}
-
-impl Default for Budget {
-    fn default() -> Self {
-        Self::Percent(100)
-    }
-}
-
-impl Budget {
-    /// Returns the budget in bytes, for a disk or a memory of `total` bytes.
-    pub(super) fn of(self, total: u64) -> u64 {
-        match self {
-            Self::Bytes(bytes) => bytes,
-            Self::Percent(percent) => total / 100 * percent,
-        }
-    }
-}
-
-impl TryFrom<String> for Budget {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        let budget = match text.trim().strip_suffix('%') {
-            Some(percent) => percent.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
-            // Kubernetes writes sizes like `500Gi` and `1.5Ti`. Refuse a fraction without a unit, such as `1.5`.
-            None if text.contains('.') && !text.contains(char::is_alphabetic) => None,
-            None => {
-                // Parse the size without its decimal point, and then divide by 10 for each digit after the point. For
-                // example, `1.5Ti` is parsed as `15T`, and divided by 10 once.
-                let without_point = text.trim().trim_end_matches('i').replacen('.', "", 1);
-                without_point.parse().ok().map(|ByteSize(bytes)| {
-                    let after_point = text.split_once('.').map_or("", |(_, rest)| rest);
-                    let decimals = after_point.chars().filter(char::is_ascii_digit);
-                    Self::Bytes(decimals.fold(bytes, |bytes, _| bytes / 10))
-                })
-            }
-        };
-        budget.ok_or_else(|| {
-            format!("'{text}' is not a budget: write a size such as 500Gi, or a share such as 80%")
-        })
     }
 }

@@ -43,6 +43,9 @@ pub enum NoCopy {
          hint: use --disk-copy on to fill that space too"
     )]
     Reserve,
+    /// The copy would take the cache past its budget.
+    #[error("has no room for a copy within OSSC_CACHE_SIZE")]
+    Budget,
     /// The copy does not fit on the disk.
     #[error("has no room for a copy")]
     NoRoom,
@@ -77,6 +80,7 @@ pub(crate) fn check(rule: CopyRule, stored: &ModelFiles, replaced_bytes: u64) ->
 
     match rule {
         CopyRule::Never => Err(NoCopy::Declined),
+        CopyRule::OverBudget(_) => Err(NoCopy::Budget),
         _ if missing > free => Err(NoCopy::NoRoom),
         CopyRule::InPod if is_overlay() => Err(NoCopy::WritableLayer),
         CopyRule::InPod if free - missing < reserve => Err(NoCopy::Reserve),

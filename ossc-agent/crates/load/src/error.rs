@@ -28,6 +28,12 @@ pub enum Error {
     /// The model was to be copied to its directory, but that is not allowed or the disk has no room.
     #[error("{} {reason}", model_dir.display())]
     NoCopy { model_dir: PathBuf, reason: crate::disk_copy::NoCopy },
+    /// The model would take its cache past the budget.
+    #[error(
+        "the cache has no room for the model: {} needed, {} left within OSSC_CACHE_SIZE; hint: raise that budget",
+        ByteSize(budget.need), ByteSize(budget.have)
+    )]
+    OverBudget { model_dir: PathBuf, budget: ossc_spec::OverBudget },
     /// The model directory cannot be used.
     #[error(transparent)]
     ModelDir(#[from] ossc_modeldir::Error),

@@ -15,8 +15,8 @@ use std::time::Instant;
 
 use nix::sys::resource::{Resource, getrlimit};
 
-pub use self::checksums::head_objects;
-pub(crate) use self::checksums::{MAX_PARALLEL_REQUESTS, add_checksums};
+pub(crate) use self::checksums::add_checksums;
+pub use self::checksums::{MAX_PARALLEL_REQUESTS, head_objects};
 use crate::answer::SavedListing;
 use crate::destination::Destination;
 use crate::error::Result;

@@ -145,6 +145,12 @@ impl MemoryFacts {
         let hidden: u64 = hidden_files.map(|metadata| metadata.blocks() * 512).sum();
         let is_tmpfs = space.is_some_and(|space| space.is_memory);
 
+        let free_space = match spec.copy_rule {
+            CopyRule::OverBudget(_) => 0,
+            // Unknown free space counts as unlimited.
+            _ => space.and_then(|space| space.bytes).map_or(u64::MAX, |free| free.saturating_add(hidden)),
+        };
+
         let program = &spec.program_memory;
         let limits = [program.job_limit, numa_nodes(spec).and_then(|nodes| nodes.free_memory())];
 
@@ -154,10 +160,7 @@ impl MemoryFacts {
             needed: space_needed([missing]),
             in_memory: spec.in_memory,
             on_disk: spec.on_disk,
-            // Unknown free space counts as unlimited.
-            free_space: space
-                .and_then(|space| space.bytes)
-                .map_or(u64::MAX, |free| free.saturating_add(hidden)),
+            free_space,
             hidden,
             dirty_limit: if is_tmpfs { None } else { Some(memory::dirty_limit().unwrap_or(u64::MAX)) },
             // 0 stands for an unknown amount.

@@ -438,7 +438,6 @@ impl<'a> Planner<'a> {
             // an agent uses its recorded files without asking the source. A download asks the source even for a commit,
             // because its patterns may select other files than the earlier load did.
             (Place::Agent(_), Basis::Immutable) => recorded::immutable_listing(spec, &destination)?,
-            (_, Basis::Immutable | Basis::Current) => None,
             (Place::Cache(cache), _) => {
                 return Ok(cache.newest_complete(basis).map(|(model_dir, objects)| Candidate {
                     listing: Listing::recorded(objects),
@@ -446,6 +445,7 @@ impl<'a> Planner<'a> {
                     needs_rollback: false,
                 }));
             }
+            (_, Basis::Immutable | Basis::Current) => None,
             (_, Basis::Pinned) if spec.hub_client() == HubClient::Offline => {
                 recorded::complete_listing(spec, &destination)?
             }

@@ -27,7 +27,7 @@ use crate::recorded;
 use crate::unpack::{UnpackMonitor, Unpacker};
 use ossc_modeldir::Error::NoSpace;
 use ossc_modeldir::{Condition, Gating, ModelFiles, StartOptions};
-use ossc_spec::{LoadSpec, WaitMode};
+use ossc_spec::{CopyRule, LoadSpec, WaitMode};
 
 /// The part of starting a load that depends on who waits for the files.
 #[expect(async_fn_in_trait, reason = "a start stays on one thread")]
@@ -196,10 +196,15 @@ pub(crate) fn choose_medium(plan: &Plan<'_>) -> Result<Medium> {
         MemoryFacts::for_objects(spec, &plan.listing.objects).check_tmpfs()?;
     }
 
-    if let WaitMode::Preload(_) = spec.wait_mode {
-        plan.medium(&plan.cold_files)
-    } else {
-        Ok(Medium::Disk { suggests_memory: false })
+    let medium = match spec.wait_mode {
+        WaitMode::Preload(_) => plan.medium(&plan.cold_files)?,
+        _ => Medium::Disk { suggests_memory: false },
+    };
+    match (medium, spec.copy_rule) {
+        (Medium::Disk { .. }, CopyRule::OverBudget(budget)) => {
+            Err(Error::OverBudget { model_dir: plan.destination.model_dir().to_owned(), budget })
+        }
+        _ => Ok(medium),
     }
 }
 

@@ -313,9 +313,9 @@ pub(super) async fn check_unchanged(spec: &LoadSpec, client: &Client, model: &Mo
         is_essential(&object.name, object.size) && listed_etags.get(&object.key) != Some(&&object.etag)
     };
 
-    // If the version has its own directory, check only the files that are hard links to files of the previous version.
+    // If the version has its own directory, check only the files that it has taken from other versions.
     // Only these files can be old files that the upload had not reached yet.
-    let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.has_other_name());
+    let files = model.files().iter().filter(|file| !spec.has_own_version_dir() || file.is_reused());
     match files.map(|file| file.object()).find(is_changed) {
         Some(object) => Err(refusal(spec, &format!("{} has changed during the update", object.name))),
         None => Ok(()),
@@ -343,11 +343,11 @@ pub async fn check_shown(spec: &LoadSpec, client: &Client, model: &ModelFiles) -
     }
 }
 
-/// Whether the version has hard links to files of an earlier version.
+/// Whether the version has links to files of an earlier version, or copies of them.
 ///
 /// Such a file may be outdated: it may have looked unchanged only because an upload had not reached it yet.
 pub(super) fn shares_files(spec: &LoadSpec, model: &ModelFiles) -> bool {
-    spec.has_own_version_dir() && model.files().iter().any(|file| file.has_other_name())
+    spec.has_own_version_dir() && model.files().iter().any(|file| file.is_reused())
 }
 
 /// Builds the error that refuses a listing. `cause` says what is wrong with the source.

@@ -109,6 +109,8 @@ pub struct File {
     /// Whether the file has its visible name. The flag changes only while `disk` is locked, and becomes false before
     /// the file is hidden.
     visible: AtomicBool,
+    /// Whether this load has copied the bytes from another directory.
+    pub(crate) is_copied: AtomicBool,
     /// See [`File::release`].
     is_released: AtomicBool,
     /// See [`File::set_moved`].
@@ -186,6 +188,7 @@ impl File {
             complete: AtomicBool::new(false),
             comparison: PendingComparison::default(),
             visible: AtomicBool::new(parts.visible),
+            is_copied: AtomicBool::new(false),
             is_released: AtomicBool::new(false),
             is_moved: AtomicBool::new(false),
             // No ready file is known to describe this state yet.
@@ -391,6 +394,16 @@ impl File {
             file.metadata()?.modified()
         };
         set().context("set the modification time of", &self.path)
+    }
+
+    /// Like [`Self::set_modified`], for a complete file. A file with a second hard link keeps its time, because the
+    /// ready file of its other name records that time too.
+    pub(super) fn correct_modified(&self) -> Result<std::time::SystemTime> {
+        let metadata = self.open().and_then(|file| file.metadata()).context("examine", &self.path)?;
+        if metadata.nlink() > 1 {
+            return metadata.modified().context("examine", &self.path);
+        }
+        self.set_modified()
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {

@@ -1,97 +1,158 @@
-//! Reuses the unchanged files of a model in the directory of its next version.
+//! Shares the equal files of several model directories through hard links.
 //!
-//! A new version often changes only a few files. The others need not be downloaded again: hard links to them take
-//! neither time nor space. The [ready files](crate::ready_file) show which files are complete and unchanged.
+//! A model's next version often changes only a few files. The others need not be downloaded again: hard links to them
+//! take neither time nor space. The [ready files](crate::ready_file) show which files are complete and unchanged.
 //!
-//! Sharing is safe, because ossc never changes a complete file. To repair a damaged file, ossc creates a new one. When
-//! ossc frees space, it skips every file that has a second hard link.
+//! ossc never changes a complete file. To repair a damaged file, it creates a new one, and when it frees space, it skips
+//! every file that has a second hard link. An edit by another program changes the modification time under all names, so
+//! the next load of each directory notices it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::error::Result;
+use super::loaded::Location;
 use super::model_dir::ModelDir;
+use super::object_path::ObjectPath;
+use super::ready_file::{LoadedFrom, ReadyRecord};
 use super::recover::is_same_version;
+use super::reuse::{Lookup, has_same_digest};
 use super::rollback::Rollback;
 use super::state_dir::{self, Flush, StateDir};
-use ossc_base::{Object, total_size};
+use ossc_base::{Algorithm, Object};
 
-/// Fills an empty model directory with hard links to matching files in the directories `others`.
+/// The complete files of some directories that may have the bytes of the objects of one source.
 ///
-/// A file matches if it is a complete download of one of `objects`. Its ready file is copied, so the load checks the
-/// linked file like any file of an earlier load. Returns the number of bytes that are still to be fetched.
-pub fn link_equal_files(model_dir: &Path, objects: &[Object], others: &[PathBuf]) -> Result<u64> {
-    let mut missing: HashMap<&str, &Object> =
-        objects.iter().map(|object| (object.name.as_str(), object)).collect();
-    let model = ModelDir::open_existing(model_dir)?;
-    let state = open_state_dir(&model)?;
-
-    for other in others.iter().filter_map(|path| ModelDir::open_existing(path).ok()) {
-        // If the ready files of a directory cannot be read, none of its files is reused.
-        for record in state_dir::read_unlocked(&other).unwrap_or_default().all() {
-            let name = &record.name;
-            let is_equal = missing.get(name.as_str()).is_some_and(|object| is_same_version(record, object));
-            let is_complete = record.completion.is_some();
-            if !is_equal || !is_complete {
-                continue;
-            }
-            // The user may have replaced or edited the file since its download.
-            let Ok(Some(entry)) = other.find(name) else { continue };
-            let is_unchanged = entry.identity() == record.identity
-                && entry.stat.size == record.object.size
-                && record
-                    .completion
-                    .is_some_and(|completion| completion.modified == entry.stat.modified.into());
-            if !is_unchanged {
-                continue;
-            }
-
-            let mut folders = Rollback::default();
-            model.make_directories(name, /* includes_name */ false, &mut folders)?;
-            // Skip the file if linking fails, because some file systems have no hard links.
-            let linked = fs::hard_link(other.path_of(name), model.path_of(name));
-            if linked.is_ok() {
-                folders.disarm();
-                state.write_record_as(&name.hash(), record, Flush::Later)?;
-                missing.remove(name.as_str());
-            }
-        }
-    }
-    Ok(total_size(missing.into_values()))
+/// The directories must belong to one user and one endpoint, because a checksum is no proof of access (see `reuse`).
+#[derive(Debug)]
+pub struct EqualFiles {
+    /// The source of the objects.
+    location: Location,
+    /// Each file's ready file and model directory.
+    files: Vec<(ReadyRecord, PathBuf)>,
+    sizes: HashSet<u64>,
+    lookup: Lookup,
 }
 
-/// Like [`link_equal_files`], but copies the files, for cases where hard links are impossible.
-///
-/// A copied ready file still names the inode of the original. The load notices that mismatch, and verifies the copy by
-/// its checksum.
-pub fn copy_equal_files(model_dir: &Path, objects: &[Object], other: &Path) -> Result<()> {
-    let model = ModelDir::open_existing(model_dir)?;
-    let state = open_state_dir(&model)?;
+impl EqualFiles {
+    /// Collects the files that have the size of one of `objects`. Skips a directory that cannot be read.
+    #[must_use]
+    pub fn find(dirs: &[PathBuf], objects: &[Object], location: Location) -> Self {
+        let wanted_sizes: HashSet<_> = objects.iter().map(|object| object.size).collect();
 
-    let other = ModelDir::open_existing(other)?;
-    let wanted: HashMap<&str, &Object> =
-        objects.iter().map(|object| (object.name.as_str(), object)).collect();
-    for record in state_dir::read_unlocked(&other)?.all() {
-        let name = &record.name;
-        let is_equal = wanted.get(name.as_str()).is_some_and(|object| is_same_version(record, object));
-        if !is_equal || record.completion.is_none() {
-            continue;
+        let mut files = Vec::new();
+        for path in dirs {
+            let Ok(dir) = ModelDir::open_existing(path) else { continue };
+            for record in state_dir::read_unlocked(&dir).unwrap_or_default().all() {
+                if record.completion.is_some() && wanted_sizes.contains(&record.object.size) {
+                    files.push((record.clone(), path.clone()));
+                }
+            }
         }
 
-        let mut folders = Rollback::default();
-        model.make_directories(name, /* includes_name */ false, &mut folders)?;
-        let copied = fs::copy(other.path_of(name), model.path_of(name));
-        if copied.is_err() {
-            // Remove the partial copy. The load fetches the file instead, and reports the error if it occurs again.
-            fs::remove_file(model.path_of(name)).ok();
-            continue;
-        }
-        folders.disarm();
-        state.write_record_as(&name.hash(), record, Flush::Later)?;
+        let sizes = files.iter().map(|(record, _)| record.object.size).collect();
+        let lookup = Lookup::new(files.iter().map(|(record, _)| record), &sizes);
+        Self { location, files, sizes, lookup }
     }
-    Ok(())
+
+    /// Whether only the object's checksum, which it lacks, can tell if one of the files is equal to it.
+    #[must_use]
+    pub fn needs_checksum(&self, object: &Object) -> bool {
+        object.digest.is_none()
+            && self.sizes.contains(&object.size)
+            && self.dirs_with(object).next().is_none()
+    }
+
+    /// The directories that have a file with the bytes of this object, according to their ready files.
+    pub fn dirs_with(&self, object: &Object) -> impl Iterator<Item = &Path> {
+        self.equal_to(object).map(|(_, dir)| dir.as_path())
+    }
+
+    fn equal_to(&self, object: &Object) -> impl Iterator<Item = &(ReadyRecord, PathBuf)> {
+        let candidates = self.lookup.candidates(object).map(|position| &self.files[position]);
+        candidates.filter(|(record, _)| self.is_equal(record, object))
+    }
+
+    fn is_equal(&self, record: &ReadyRecord, object: &Object) -> bool {
+        let is_same_bucket =
+            record.loaded_from.bucket.as_ref().is_none_or(|bucket| *bucket == self.location.bucket);
+        if is_same_bucket {
+            return is_same_version(record, object) || has_same_digest(record, object);
+        }
+
+        // The owner of another bucket could have given any file this CRC.
+        let has_crc =
+            object.digest.as_ref().is_some_and(|digest| matches!(digest.algorithm(), Algorithm::Crc64(_)));
+        has_same_digest(record, object) && (!has_crc || record.object.etag == object.etag)
+    }
+
+    /// Gives a model directory a hard link and a ready file for each object that has an equal file. A load then checks
+    /// these like the files of an earlier load. A name that exists already stays as it is.
+    ///
+    /// # Errors
+    /// If the directory cannot be written, or another process holds its lock.
+    pub fn link_into(&self, model_dir: &Path, objects: &[Object]) -> Result<()> {
+        let model = ModelDir::open_existing(model_dir)?;
+        let state = open_state_dir(&model)?;
+
+        for object in objects {
+            // The load rejects an invalid name.
+            let Some(name) = model.parse_name(&object.name) else { continue };
+
+            for (record, dir) in self.equal_to(object) {
+                if link(&dir.join(record.name.as_path()), record, &model, &name)? {
+                    state.write_record_as(
+                        &name.hash(),
+                        &self.record_for(object, &name, record),
+                        Flush::Later,
+                    )?;
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The ready file of a link to the file of `original`.
+    fn record_for(&self, object: &Object, name: &ObjectPath, original: &ReadyRecord) -> ReadyRecord {
+        let Location { bucket, url, endpoint, .. } = self.location.clone();
+        // The original's digest is the one with which the file was verified.
+        let digest = original.object.digest.clone().or_else(|| object.digest.clone());
+
+        ReadyRecord {
+            object: Object { digest, ..object.clone() },
+            name: name.clone(),
+            loaded_from: LoadedFrom { bucket: Some(bucket), url: Some(url), endpoint: Some(endpoint) },
+            is_unlisted: false,
+            is_adopted: false,
+            ..original.clone()
+        }
+    }
+}
+
+/// Links the file at `original`, if it is still as `record` describes it. Returns whether it has done so.
+fn link(original: &Path, record: &ReadyRecord, model: &ModelDir, name: &ObjectPath) -> Result<bool> {
+    let mut folders = Rollback::default();
+    model.make_directories(name, /* includes_name */ false, &mut folders)?;
+    // Some file systems have no hard links.
+    if fs::hard_link(original, model.path_of(name)).is_err() {
+        return Ok(false);
+    }
+
+    // Examine the link and not the original, whose directory another process may rename at any time.
+    let is_unchanged = model.find(name)?.is_some_and(|entry| {
+        entry.identity() == record.identity
+            && entry.stat.size == record.object.size
+            && record.completion.is_some_and(|completion| completion.modified == entry.stat.modified.into())
+    });
+    if is_unchanged {
+        folders.disarm();
+    } else {
+        model.remove(name)?;
+    }
+    Ok(is_unchanged)
 }
 
 /// Opens and locks the folder that holds the ready files, and creates that folder if it is missing.

@@ -84,7 +84,7 @@ pub use data_file::{
 };
 pub use dir::{all_files, state_dir};
 pub use error::Error;
-pub use hard_links::{copy_equal_files, link_equal_files};
+pub use hard_links::EqualFiles;
 pub use inspect::{Completeness, CorruptBlock, InspectedFile, Inspection, InvalidReason, Scrub, inspect};
 pub use loaded::{
     Location, RecordedSource, compare_read_only, complete_etags, objects_loaded_from, recorded_objects,
@@ -103,7 +103,7 @@ pub use placeholder::{
 pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;
 pub use reclaim::space_for_files;
-pub use remove::{has_user_files, remove_loaded};
+pub use remove::{remove_loaded, user_files};
 pub use rename::edited_name;
 pub use staging::{Condition, FileRecord, Staging, file_records};
 pub use start_options::{DirectoryRole, Gating, ObjectsFrom, StartOptions};

@@ -44,15 +44,15 @@ pub fn remove_loaded(model_dir: &Path) -> Result<()> {
     ignore_missing(fs::remove_dir_all(&state)).context("remove", &state)
 }
 
-/// Whether [`remove_loaded`] would leave a file in this directory.
+/// The names of the files that [`remove_loaded`] would leave in this directory.
 #[must_use]
-pub fn has_user_files(model_dir: &Path) -> bool {
-    let Ok(model) = ModelDir::open_existing(model_dir) else { return false };
+pub fn user_files(model_dir: &Path) -> Vec<String> {
+    let Ok(model) = ModelDir::open_existing(model_dir) else { return Vec::new() };
     let records = state_dir::read_unlocked(&model).unwrap_or_default();
 
     let stays =
-        |name: String| !model.parse_name(&name).is_some_and(|name| is_removable(&model, &records, &name));
-    all_files(model_dir).any(stays)
+        |name: &String| !model.parse_name(name).is_some_and(|name| is_removable(&model, &records, &name));
+    all_files(model_dir).filter(stays).collect()
 }
 
 fn is_removable(model: &ModelDir, records: &Records, name: &ObjectPath) -> bool {

@@ -14,6 +14,7 @@
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{io, thread};
 
 use super::data_file::File;
@@ -40,23 +41,23 @@ pub(super) struct LocalFiles(Vec<LocalFile>);
 /// An index that finds the few local files that are worth comparing with an object. An index by size would not be
 /// enough, because thousands of files may have the same size.
 #[derive(Debug, Default)]
-struct Lookup<'a> {
-    /// Positions in [`LocalFiles`], by the key of the object.
-    by_key: HashMap<&'a str, Vec<usize>>,
-    /// Positions in [`LocalFiles`], by the value of each checksum in a file's ready file.
+pub(super) struct Lookup {
+    /// The positions of the files, by the key of the object.
+    by_key: HashMap<String, Vec<usize>>,
+    /// The positions of the files, by the value of each checksum in a file's ready file.
     by_checksum: HashMap<Vec<u8>, Vec<usize>>,
 }
 
-impl<'a> Lookup<'a> {
+impl Lookup {
     /// Indexes the files that have one of these sizes.
-    fn new(files: &'a [LocalFile], sizes: &HashSet<u64>) -> Self {
+    pub(super) fn new<'a>(files: impl Iterator<Item = &'a ReadyRecord>, sizes: &HashSet<u64>) -> Self {
         let mut lookup = Self::default();
-        for (position, (record, _)) in files.iter().enumerate() {
+        for (position, record) in files.enumerate() {
             if !sizes.contains(&record.object.size) {
                 continue;
             }
 
-            lookup.by_key.entry(&record.object.key).or_default().push(position);
+            lookup.by_key.entry(record.object.key.clone()).or_default().push(position);
 
             // Index the file by the CRC-64 of its bytes. Also index it by the store's digest, unless that is the same
             // value.
@@ -73,7 +74,7 @@ impl<'a> Lookup<'a> {
 
     /// The positions of the files that have the same key or the same checksum as an object. Files with the same key
     /// come first.
-    fn candidates(&self, object: &Object) -> impl Iterator<Item = usize> {
+    pub(super) fn candidates(&self, object: &Object) -> impl Iterator<Item = usize> {
         let same_key = self.by_key.get(object.key.as_str()).map_or(&[][..], Vec::as_slice);
         let same_checksum = object.digest.as_ref().and_then(|digest| self.by_checksum.get(digest.value()));
 
@@ -116,7 +117,7 @@ impl LocalFiles {
     pub(super) fn fill(&self, model: &ModelDir, files: &[Arc<File>]) {
         let new_files: Vec<_> = files.iter().filter(|file| file.is_new()).collect();
         let sizes = new_files.iter().map(|file| file.size()).collect();
-        let lookup = Lookup::new(&self.0, &sizes);
+        let lookup = Lookup::new(self.0.iter().map(|(record, _)| record), &sizes);
 
         let threads = ossc_sys::processors::scaled(THREADS) as usize;
         thread::scope(|scope| {
@@ -129,7 +130,7 @@ impl LocalFiles {
     }
 
     /// Fills the new `file` of the directory `model` from an identical local file, if there is one.
-    fn copy(&self, lookup: &Lookup<'_>, model: &ModelDir, file: &File) {
+    fn copy(&self, lookup: &Lookup, model: &ModelDir, file: &File) {
         let object = file.object();
         let name = file.name.as_str();
 
@@ -154,6 +155,7 @@ impl LocalFiles {
             let from = directory.path_of(&record.name);
             match source.and_then(|source| file.fill(&source, Some(record))) {
                 Ok(()) => {
+                    file.is_copied.store(other_directory.is_some(), Ordering::Relaxed);
                     tracing::info!(
                         event = "file_reused",
                         file = name,
@@ -181,7 +183,7 @@ impl LocalFiles {
 ///
 /// A 32-bit CRC detects damage, but among many files, two different files may have the same CRC by chance. So with
 /// such a CRC, the ETags must match, too.
-fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
+pub(super) fn has_same_digest(record: &ReadyRecord, object: &Object) -> bool {
     let is_32_bit_crc = object
         .digest
         .as_ref()

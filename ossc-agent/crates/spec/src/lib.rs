@@ -10,7 +10,7 @@ mod wait_mode;
 mod weights;
 
 pub use self::hub_cache::{HubCache, is_commit};
-pub use self::load_spec::{CopyRule, LoadSpec, VolumeLayout};
+pub use self::load_spec::{CopyRule, LoadSpec, OverBudget, VolumeLayout};
 pub use self::program_memory::{MemoryUse, ProgramMemory};
 pub use self::wait_mode::{HubClient, Policy, WaitMode};
 pub use self::weights::Weights;

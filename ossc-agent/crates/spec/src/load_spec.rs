@@ -49,6 +49,8 @@ pub struct LoadSpec {
     ///
     /// A version is a hash of the list of files (`ossc_base::version_of`).
     pub version: Option<String>,
+    /// The short id by which users know that version, if it is in the cache of URLs.
+    pub version_id: Option<String>,
     /// Set if the load fills a volume of the CSI driver.
     pub volume: Option<VolumeLayout>,
     /// The model directories that hold other versions from the same source. The load copies identical files from these
@@ -97,6 +99,17 @@ pub enum CopyRule {
     Always,
     /// Never copy the model.
     Never,
+    /// The directory is in a cache whose budget has no room for the model. So the model is in memory, or not at all.
+    OverBudget(OverBudget),
+}
+
+/// By how much a model misses the budget of its cache.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct OverBudget {
+    /// The bytes that the missing files need.
+    pub need: u64,
+    /// The bytes that the budget would have left without the models that can be evicted.
+    pub have: u64,
 }
 
 /// How the files are arranged in a model directory that the CSI driver mounts as volumes.

@@ -196,6 +196,7 @@ fn report_for(config: &Config, result: Result<Download, Error>) -> Result<Report
                 | LoadError::VersionInUse { .. }
                 | LoadError::ModelDir(NoSpace { .. } | NoMemory { .. })
                 | LoadError::NotEnoughMemory { .. }
+                | LoadError::OverBudget { .. }
                 | LoadError::TmpfsBeyondLimit { .. },
             ),
         ) => return Err(error),

@@ -13,7 +13,6 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::run::url_cache::{BLOCK_BYTES, entries};
 use ossc_base::total_size;
 use ossc_config::{Config, CopyRule};
 use ossc_load::Plan;
@@ -21,7 +20,10 @@ use ossc_load::disk_copy::{NoCopy, RESERVE_PERCENT};
 use ossc_modeldir::{INCOMING_DIR, STATE_DIR, UsageLock, VersionLock, remove_loaded};
 use ossc_sys::file::FreeSpace;
 use ossc_sys::file_tree::FileTree;
+use ossc_url_cache::entries::{self, Remover};
 
+/// The unit of `st_blocks` (stat(2)).
+const BLOCK_BYTES: u64 = 512;
 /// The extension of a marker file, which lies beside the sidecar's lock file.
 ///
 /// The marker records that the model's folder was empty before this pod. A restarted sidecar could not tell that
@@ -50,6 +52,7 @@ pub(super) fn bytes_needed(plan: &Plan<'_>) -> u64 {
 pub(super) fn check(rule: CopyRule, model_dir: &Path, missing: u64) -> Result<(), NoCopy> {
     match rule {
         CopyRule::Never => Err(NoCopy::Declined),
+        CopyRule::OverBudget(_) => Err(NoCopy::Budget),
         // `InPod` allows the download only if it leaves the reserve free.
         CopyRule::InPod if missing > 0 && !keeps_reserve(model_dir, missing) => Err(NoCopy::Reserve),
         CopyRule::InPod | CopyRule::Always => Ok(()),
@@ -150,7 +153,7 @@ fn remove_versions(folder: &Path) -> io::Result<()> {
 
     for entry in entries::list(&[root.to_owned()]) {
         if entry.model_dir.starts_with(&folder) {
-            entry.remove()?;
+            Remover::default().remove(&entry)?;
         }
     }
     Ok(())

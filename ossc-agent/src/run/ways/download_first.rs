@@ -52,7 +52,10 @@ pub(in crate::run) fn start(model: &mut Model, facts: &Facts, reason: &str) -> R
 /// Starts on the local files, or on those of another user's load. Sends no request.
 fn use_present_files(config: &Config) -> Result<Attempt, Error> {
     if config.offline {
-        ossc_load::use_local_files(config)?;
+        // The cache has checked the files that it borrows from another URL.
+        if !config.run.chosen_version.as_ref().is_some_and(|chosen| chosen.is_borrowed) {
+            ossc_load::use_local_files(config)?;
+        }
         FirstLine::LocalFiles.log(config);
     } else {
         FirstLine::OtherLoad.log(config);

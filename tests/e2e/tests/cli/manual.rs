@@ -19,7 +19,7 @@ use oss_server::{Config, Dialect};
 use crate::MIB;
 
 /// Subcommands that end by themselves and need no running agent.
-const RUNNABLE: [&str; 6] = ["run", "download", "verify", "peers", "manifest", "warm"];
+const RUNNABLE: [&str; 7] = ["run", "download", "cache", "verify", "peers", "manifest", "warm"];
 /// Copies the model at the path in its arguments, or the one in the hub's cache after `-hf`, or else the one that the
 /// hub's client finds.
 const ENGINE: &str = r#"#!/bin/sh -e
@@ -91,7 +91,7 @@ impl Machine {
 
     /// Replaces the examples of a page by the servers and paths of the test.
     fn filled_in(&self, line: &str) -> anyhow::Result<String> {
-        let mut line = line.replace("s3://my-bucket/qwen3/", &self.s3.path());
+        let mut line = line.replace("qwen3/v2", "qwen3/").replace("s3://my-bucket/qwen3/", &self.s3.path());
         line = line.replace("s3://my-bucket/qwen3", self.s3.path().trim_end_matches('/'));
         line = line.replace("oss://my-bucket/qwen3/", &self.oss.path());
         line = line.replace("http://minio.example:9000", &self.s3.server().endpoint());
@@ -202,7 +202,9 @@ fn the_commands_of_the_first_model_page_work_slow() -> anyhow::Result<()> {
 fn the_commands_of_the_guides_work_slow() -> anyhow::Result<()> {
     let mut machine = Machine::new()?;
     // The first page sets the keys, and loads the model that the last ones need.
-    for guide in ["buckets", "registries", "download", "hubs", "engines", "shares", "peers", "tuning"] {
+    for guide in
+        ["buckets", "registries", "releases", "download", "hubs", "engines", "shares", "peers", "tuning"]
+    {
         ensure!(machine.follow(&format!("docs/guides/{guide}.md"))? > 0, "{guide} has no commands");
     }
     Ok(())

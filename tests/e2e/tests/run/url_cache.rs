@@ -64,6 +64,12 @@ pub(super) fn expect(command: &mut Command, status: i32) -> anyhow::Result<Strin
     Ok(text)
 }
 
+fn expect_nothing_to_prune(prune: &mut Command) -> anyhow::Result<()> {
+    let said = expect(prune, exit::OK)?;
+    ensure!(said == "ossc-agent: freed 0 B\n", "{said}");
+    Ok(())
+}
+
 fn entries(machine: &Machine) -> anyhow::Result<Vec<Value>> {
     Ok(serde_json::from_str(&expect(&mut agent(machine, &["cache", "ls", "--json"])?, exit::OK)?)?)
 }
@@ -108,7 +114,7 @@ fn a_model_is_listed_and_stays_while_it_is_in_use() -> anyhow::Result<()> {
     wait_for_line(&running, "/")?;
     let table = expect(&mut agent(&machine, &["cache", "ls"])?, exit::OK)?;
     ensure!(table.contains(&url) && table.contains("incomplete, in use"), "{table}");
-    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
+    expect_nothing_to_prune(&mut agent(&machine, &["cache", "prune"])?)?;
     stall.remove();
     wait_for_line(&running, "read")?;
     machine.wait_until_load_is_gone()?;
@@ -147,7 +153,7 @@ fn a_model_with_a_truncated_shard_is_listed_as_modified_and_not_pruned() -> anyh
     ensure!(table.contains("  modified  "), "{table}");
 
     // The file may hold an edit of the user.
-    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
+    expect_nothing_to_prune(&mut agent(&machine, &["cache", "prune"])?)?;
     Ok(())
 }
 
@@ -230,7 +236,7 @@ fn prune_keeps_the_newest_complete_version_and_the_folders_of_others() -> anyhow
     let first = fill(&mut agent(&machine, &["download", &url])?)?;
     // Both places are the same folder.
     symlink(&old_place, &new_place)?;
-    ensure!(expect(&mut in_new_place(&["cache", "prune"])?, exit::OK)?.is_empty());
+    expect_nothing_to_prune(&mut in_new_place(&["cache", "prune"])?)?;
     fs::remove_file(&new_place)?;
     put(&machine, "config.json", "{}");
     let second = fill(&mut in_new_place(&["download", &url])?)?;
@@ -247,7 +253,7 @@ fn prune_keeps_the_newest_complete_version_and_the_folders_of_others() -> anyhow
     fs::write(foreign.with_file_name("url"), &url)?;
 
     let planned = expect(&mut in_new_place(&["cache", "prune", "--dry-run"])?, exit::OK)?;
-    ensure!(planned.lines().count() == 2 && first.exists(), "{planned}");
+    ensure!(planned.matches("would remove").count() == 2 && first.exists(), "{planned}");
     expect(&mut in_new_place(&["cache", "prune"])?, exit::OK)?;
     let table = expect(&mut in_new_place(&["cache", "ls"])?, exit::OK)?;
     ensure!(table.lines().count() == 2 && !table.contains("incomplete"), "{table}");
@@ -344,12 +350,12 @@ fn a_run_fetches_nothing_after_a_download_into_the_cache() -> anyhow::Result<()>
     ensure!(load(&machine, machine.run(), &[&url])? == folder);
     machine.site.origin().server().set_refusing(false)?;
     let own = load(&machine, machine.run(), &[&url])?;
-    ensure!(own != folder && !own.join("model.safetensors").exists(), "{own:?} has another choice");
+    ensure!(own == folder, "{own:?} is a second entry of the version");
     expect_no_fetch(&machine)?;
     let report = expect(&mut agent(&machine, &["verify", &url])?, exit::OK)?;
     ensure!(report.contains(&*own.to_string_lossy()), "{report}");
-    ensure!(expect(&mut agent(&machine, &["cache", "prune"])?, exit::OK)?.is_empty());
-    ensure!(entries(&machine)?.len() == 2 && folder.join("model.safetensors").exists());
+    expect_nothing_to_prune(&mut agent(&machine, &["cache", "prune"])?)?;
+    ensure!(entries(&machine)?.len() == 1 && folder.join("model.safetensors").exists());
     expect(&mut agent(&machine, &["download", &url])?, exit::OK)?;
     ensure!(machine.home().join("test/optimizer.pt").exists(), "the default target has changed");
     Ok(())
@@ -372,7 +378,6 @@ fn a_copy_with_all_files_fetches_only_the_further_ones_and_serves_an_engine() ->
     ensure!(folder.join("optimizer.pt").exists() && of_engines.exists());
     let report = expect(&mut agent(&machine, &["verify", &url])?, exit::OK)?;
     ensure!(report.contains("3 of 3 files"), "{report}");
-    expect(agent(&machine, &["cache", "rm"])?.arg(&of_engines), exit::OK)?;
     server.log().clear();
     ensure!(load(&machine, machine.run().arg("--offline"), &[&url])? == folder);
     load(&machine, machine.run(), &[&url])?;
@@ -448,6 +453,7 @@ fn a_full_disk_names_the_models_that_could_go() -> anyhow::Result<()> {
     let (machine, url) = machine()?;
     let large = "s3://test-bucket/large";
     machine.site.origin().server().put("large/model.bin", Object::synthetic(1, 1 << 30).without_crc64());
+    // Even without this model, the disk would be too small.
     load(&machine, machine.run(), &[&url, "--download-dir=~/engine"])?;
     let mut download = agent(&machine, &["download", "--cache", large])?;
     let of_download = expect(download.env("HF_HUB_CACHE", "engine"), exit::LOCAL)?;

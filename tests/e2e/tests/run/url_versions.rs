@@ -23,7 +23,7 @@ fn machine() -> anyhow::Result<Machine> {
     let machine = from_store(Dialect::S3, || Machine::new(on_own_address(), Vec::new()))?;
     let [first, second] = SHARDS.map(|name| format!("head -n 1 \"$2\"/{name}"));
     let script = format!(
-        "#!/bin/sh -e\necho \"$2\"\ntest -d \"$2\" || exit 0\ncat \"$2\"/config.json >/dev/null\n{first}\n{WAIT_IN_SHELL}\n{second}\n"
+        "#!/bin/sh -e\ntest -d \"$2\" || exec echo \"$2\"\ncat \"$2\"/config.json >/dev/null\necho \"$2\"\n{first}\n{WAIT_IN_SHELL}\n{second}\n"
     );
     machine.install("vllm", &script)?;
     put(&machine, "config.json", "{}");
@@ -81,7 +81,7 @@ fn callers(machine: &Machine) -> anyhow::Result<[AgentCommand; 3]> {
 }
 
 #[test]
-fn a_running_program_keeps_its_version_and_that_goes_after_it_slow() -> anyhow::Result<()> {
+fn a_running_program_keeps_its_version_and_that_goes_after_it_if_two_are_newer_slow() -> anyhow::Result<()> {
     let machine = machine()?;
     for start in callers(&machine)?.map(|start| serve(&machine, start)) {
         upload(&machine, "v1");
@@ -93,12 +93,14 @@ fn a_running_program_keeps_its_version_and_that_goes_after_it_slow() -> anyhow::
         };
         let (first, end_first) = replica("v1")?;
         upload(&machine, "v2");
-        let (second, end_second) = replica("v2")?;
+        expect_version(&start.run()?, "v2")?;
+        upload(&machine, "v3");
+        let (second, end_second) = replica("v3")?;
         fs::write(&end_first, "")?;
         let old = expect_version(&first.wait()?, "v1")?;
         eventually(|| (!old.exists()).then_some(()).context("the old version stays"))?;
         fs::write(&end_second, "")?;
-        expect_version(&second.wait()?, "v2")?;
+        expect_version(&second.wait()?, "v3")?;
         machine.wait_until_idle()?;
         [end_first, end_second].iter().try_for_each(fs::remove_file)?;
         fs::remove_dir_all(machine.home().join(".cache"))?;
@@ -127,7 +129,7 @@ fn a_new_version_starts_early_at_the_same_path_and_fetches_only_its_changes() ->
     ensure!(fetched.is_empty(), "{fetched:?}");
     ensure!(load(&machine, &start, "v2")? == path, "the path has changed");
     ensure!(path.join("config.json").exists() && !path.join("dropped.txt").exists(), "not the files of v2");
-    ensure!(count_versions(&path)? == 1, "the old version stays");
+    ensure!(count_versions(&path)? == 2, "the previous version is gone");
     Ok(())
 }
 
@@ -263,7 +265,7 @@ fn the_folder_of_an_earlier_release_is_taken_over_without_a_fetch() -> anyhow::R
     drop(engine);
     let folder = load(&machine, &start, "v1")?;
     ensure!(machine.site.origin().bytes_sent() == sent, "the start has fetched again");
-    ensure!(count_versions(&folder)? == 1 && !folder.join("original").exists(), "the spare files stay");
+    ensure!(count_versions(&folder)? == 1 && folder.join("original").exists(), "the spare files are lost");
     ensure!(!legacy.exists(), "the old folder stays");
     Ok(())
 }

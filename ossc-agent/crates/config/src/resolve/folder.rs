@@ -60,10 +60,10 @@ pub(super) fn place_model(
             return Ok(Placement { model_dir, chosen: Some(chosen), url_cache: None });
         }
 
-        // The cache has a directory for each selection of files. `download --cache` does not know the engine, so it
-        // selects either all files or the files that the common engines read.
+        // `download --cache` does not know the engine, so it selects all files, or those that the common engines read.
         let download_weights = if flags.all_files { Weights::All } else { UrlCache::WEIGHTS };
-        let url_cache = UrlCache::of(source, &program_weights.unwrap_or(download_weights), engine_env)?;
+        let url_cache =
+            UrlCache::of(source, &program_weights.unwrap_or(download_weights), flags, engine_env)?;
         let model_dir = Some(url_cache.folder.clone());
         return Ok(Placement { model_dir, chosen: None, url_cache: Some(url_cache) });
     }

@@ -10,6 +10,7 @@ use crate::{
     DEFAULT_STATE_DIR, DiskCopy, Environment, Error, Flags, HubClient, LoadSpec, OnChange, Subcommand,
     UrlCache, WaitMode, Weights, hub, peers, source, whole_series,
 };
+use ossc_base::text::escape_control;
 use ossc_base::{BlockSize, ByteSize, env_vars};
 use ossc_spec::{CopyRule, ProgramMemory, VolumeLayout};
 
@@ -74,22 +75,14 @@ pub(super) fn load_spec(
         peers: for_first_model(peers, flags),
         fetch,
         state_dir: settings.state_dir.clone().unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
-        offline: settings.offline || chosen.as_ref().is_some_and(|chosen| chosen.is_offline),
-        other_copies: chosen.as_ref().map(|chosen| chosen.other_copies.clone()).unwrap_or_default(),
-        version: match settings.on_change {
-            // `version` pins the load to one version. With `--on-change restart`, the load must follow later versions,
-            // so the chosen version is not pinned.
-            Some(OnChange::Restart) => volume_version,
-            _ => volume_version.or(chosen.map(|chosen| chosen.version)),
-        },
+        offline: settings.offline,
         volume: is_volume.then(|| VolumeLayout {
             folder: env.get(env_vars::internal::OSSC_VOLUME_FOLDER).map(str::to_owned),
         }),
         program_memory: ProgramMemory {
-            can_stream: program
-                .local_copy
-                .as_ref()
-                .is_some_and(|copy| copy.can_read_url && !copy.is_companion),
+            can_stream: program.local_copy.as_ref().is_some_and(|copy| {
+                copy.can_read_url && !copy.is_companion && flags.named_version().is_none()
+            }),
             ..program.memory.clone()
         },
         keep_edited: settings.keep_edited,
@@ -101,6 +94,20 @@ pub(super) fn load_spec(
         sync_at_exit: !settings.no_fsync,
         ..LoadSpec::default()
     };
+
+    if let Some(chosen) = &chosen {
+        chosen.apply_to(&mut spec);
+    }
+    // `version` pins the load to one version. With `--on-change restart`, the load must follow later versions.
+    let is_pinned = settings.on_change != Some(OnChange::Restart) || flags.named_version().is_some();
+    spec.version = volume_version.or(spec.version.filter(|_| is_pinned));
+
+    let is_in_cache = url_cache.is_some() || spec.version_id.is_some();
+    if let Some(id) = flags.named_version().filter(|_| !is_in_cache) {
+        let wanted = "only a URL in ossc's cache has versions with ids; hint: put the URL into the command of `run`, \
+                      or use `download --cache`, and name a hub's version as in hf://ORG/NAME@COMMIT";
+        return Err(Error::invalid_value("--model-version", escape_control(id), wanted));
+    }
 
     // Respect the program's offline variables, so that `run` sends no request that the program would not send.
     let own_env = if flags.subcommand.is_run() { engine_env } else { env };
@@ -181,9 +188,8 @@ fn choose_for_command(spec: &mut LoadSpec, weights: Weights, is_named: bool) {
 /// Decides when a model that is loaded into memory is also copied to the disk.
 fn copy_rule(settings: &Flags, env: &Environment) -> CopyRule {
     match settings.disk_copy.unwrap_or_default() {
-        // In a Kubernetes pod, the copy must leave enough free space, or else the kubelet evicts pods. The kubelet sets
-        // this variable in every container, even with `enableServiceLinks: false`.
-        DiskCopy::Auto if env.get("KUBERNETES_SERVICE_HOST").is_some() => CopyRule::InPod,
+        // In a Kubernetes pod, the copy must leave enough free space, or else the kubelet evicts pods.
+        DiskCopy::Auto if env.is_in_pod() => CopyRule::InPod,
         DiskCopy::Auto | DiskCopy::On => CopyRule::Always,
         DiskCopy::Off => CopyRule::Never,
     }

@@ -11,9 +11,10 @@ use prometheus_client::metrics::counter::Counter;
 use super::entry::Entry;
 use super::{Cache, LINGER, Wanted};
 use crate::Error;
-use crate::budget::{Space, sum};
+use crate::budget;
 use crate::model_copy::Record;
 use ossc_base::ByteSize;
+use ossc_url_cache::space::{Space, sum};
 
 /// A place in which copies are stored: either the disk that contains a folder, or the memory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,7 +86,7 @@ impl Cache {
         // The entry `*` applies to all namespaces that have no entry of their own.
         let Some(budget) = budgets.get(namespace).or(budgets.get("*")) else { return Ok(()) };
 
-        let mut room = budget.of(Space::on_disk(&self.settings.folder, self.settings)?.total);
+        let mut room = budget.of(budget::on_disk(&self.settings.folder, self.settings)?.total);
         for copy in self.copies() {
             // An earlier call for this volume may have charged the namespace for another version. Remove that charge.
             // If the record cannot be written, the only effect is that the old charge remains.
@@ -224,8 +225,8 @@ impl Cache {
     /// Measures the space of a place, and divides its copies into used and unused ones.
     fn occupancy(&self, place: &Place) -> Result<Occupancy, Error> {
         let space = match place {
-            Place::Disk(folder) => Space::on_disk(folder, self.settings)?,
-            Place::Memory => Space::in_memory(self.settings.memory_budget)?,
+            Place::Disk(folder) => budget::on_disk(folder, self.settings)?,
+            Place::Memory => budget::in_memory(self.settings.memory_budget)?,
         };
 
         let copies_with_sizes = self

@@ -158,7 +158,10 @@ fn check_writable(model_dir: &Path) -> Result<()> {
 }
 
 /// Reads the first byte of the largest objects. A policy or an archive may withhold any one of them.
-async fn check_readable(client: &Client, mut objects: Vec<Object>) -> Result<()> {
+///
+/// # Errors
+/// If one of them cannot be read.
+pub async fn check_readable(client: &Client, mut objects: Vec<Object>) -> Result<()> {
     objects.retain(|object| !object.is_unpacked());
     objects.sort_by_key(|object| Reverse(object.size));
     objects.truncate(MAX_SAMPLES);

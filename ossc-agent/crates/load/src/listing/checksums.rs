@@ -17,7 +17,7 @@ use ossc_base::Object;
 use ossc_sys::crc64::Crc64;
 
 /// The maximum number of concurrent requests while a load is being prepared.
-pub(crate) const MAX_PARALLEL_REQUESTS: usize = 32;
+pub const MAX_PARALLEL_REQUESTS: usize = 32;
 
 /// Adds the checksums of the objects whose files already exist. Skips an object that changed since the listing.
 pub(crate) async fn add_checksums(

@@ -96,7 +96,7 @@ impl File {
             // the same version was uploaded again at another time, or another program has set the file's time.
             let expected = self.object.modified.into();
             if record.object.modified != self.object.modified || completion.modified != expected {
-                completion.modified = self.set_modified()?.into();
+                completion.modified = self.correct_modified()?.into();
             }
             // A file is durable once it is synced to the disk. The earlier run removed the temporary files before it
             // marked the file as durable, so only a file that is not durable may still have temporary files.
@@ -275,7 +275,7 @@ impl File {
             if let Some(completion) = &mut disk.completion
                 && completion.modified != expected
             {
-                completion.modified = self.set_modified()?.into();
+                completion.modified = self.correct_modified()?.into();
                 self.record.set_dirty(true);
             }
         }
@@ -555,6 +555,12 @@ impl File {
     #[must_use]
     pub fn has_other_name(&self) -> bool {
         self.open().and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.nlink() > 1)
+    }
+
+    /// Whether the file was linked or copied from another directory, instead of being fetched.
+    #[must_use]
+    pub fn is_reused(&self) -> bool {
+        self.is_copied.load(Ordering::Relaxed) || self.has_other_name()
     }
 
     /// Bytes of the file in memory: in the page cache, or on a file system in memory. `None` if the kernel does not

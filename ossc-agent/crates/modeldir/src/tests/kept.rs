@@ -398,7 +398,7 @@ fn the_removal_of_a_model_spares_foreign_edited_and_adopted_files() {
     fs::write(scratch.path("foreign"), "mine").unwrap();
     File::options().write(true).open(scratch.path("edited")).unwrap().write_all_at(b"mine", 1).unwrap();
     File::open(scratch.path("touched")).unwrap().set_modified(SystemTime::now()).unwrap();
-    assert!(crate::has_user_files(&scratch.config.model_dir));
+    assert!(!crate::user_files(&scratch.config.model_dir).is_empty());
 
     crate::remove_loaded(&scratch.config.model_dir).unwrap();
     assert_eq!(names(&scratch), ["adopted", "edited", "foreign"].map(str::to_owned).into());

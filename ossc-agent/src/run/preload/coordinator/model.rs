@@ -374,7 +374,7 @@ impl Model {
             model_dir: self.model_dir.clone(),
             version,
             is_offline,
-            other_copies: Vec::new(),
+            ..ChosenVersion::default()
         };
 
         let options: &[_] = if is_offline { &[] } else { &[medium_option(request), "--keep-edited"] };

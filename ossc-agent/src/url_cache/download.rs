@@ -13,20 +13,19 @@ use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
 
-use super::dirs::{self, LockedFolder};
-use super::placement::{self, Contents};
-use super::version::{self, IfIncomplete, Version};
 use crate::agent::{self, Outcome};
 use crate::error::{Error, LoadError};
+use ossc_base::env_vars::internal::OSSC_UNPINNED;
 use ossc_base::text::escape_control;
 use ossc_base::{ByteSize, Object, error_chain, total_size};
-use ossc_config::{Config, LoadSpec, UrlCache, Weights, whole_series};
+use ossc_config::{ChosenVersion, Config, LoadSpec, UrlCache, Weights};
 use ossc_fetch::LoadProgress;
 use ossc_load::download::{Download, Target};
 use ossc_load::version::{Failure, SourceError as _};
 use ossc_modeldir::recorded_objects;
 use ossc_origin::summarize_names;
 use ossc_sys::start_state;
+use ossc_url_cache::{Contents, IfIncomplete, Placed, Version, retention};
 
 /// A function that shows the progress in place of the progress bar.
 type ShowProgress = Option<fn(&LoadProgress)>;
@@ -94,7 +93,7 @@ pub(crate) fn try_all_files(
 /// source has listed it.
 pub(super) fn may_succeed_with_fewer_files(error: &Error, whole: Option<&Version>) -> bool {
     match error {
-        Error::Cache { .. } => true,
+        Error::Cache(ossc_url_cache::Error::Folder { .. }) => true,
         Error::Load(LoadError::Cancelled) => false,
         // The source is a container image. Each choice of files needs the same compressed layers, so fewer files would
         // not help.
@@ -129,7 +128,7 @@ fn describe_skipped(part: &Version, whole: Option<&Version>) -> String {
 /// Lists the source, and chooses the version to load. `if_incomplete` says what to do if the source lacks files.
 fn plan(config: &Config, cache: &UrlCache, if_incomplete: IfIncomplete) -> Result<Version, Error> {
     let spec = with_weights(config, cache.weights.clone());
-    agent::download::block_on(async { Ok(version::plan(config, &spec, cache, if_incomplete).await?) })
+    agent::download::block_on(super::plan(config, &spec, cache, if_incomplete))
 }
 
 /// Gives the version a directory, and fetches the files that it lacks.
@@ -139,26 +138,27 @@ fn load(
     version: &Version,
     show: ShowProgress,
 ) -> Result<(Outcome, Download), Error> {
-    // A new directory starts with hard links to the equal files of other versions.
-    let model_dir = placement::choose_dir(cache, version, Contents::EqualFiles)?.path;
-    // Nothing needs fetching in two cases: the version was found in the cache without the source's confirmation, or its
-    // directory is in another location of the cache. Both are complete already.
-    if version.is_offline() || !model_dir.starts_with(&cache.folder) {
+    let spec = with_weights(config, cache.weights.clone());
+    let placing = ossc_url_cache::place(&spec, cache, version, Contents::EqualFiles);
+    let Placed { chosen, reservation, needs_no_load } =
+        agent::download::block_on(async { Ok(placing.await?) })?;
+    // The caller gets the folder from the output, and must be able to reserve it before another process removes it.
+    std::mem::forget(reservation);
+
+    let result = if needs_no_load {
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
         progress.files.total = version.objects.len();
-        return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
-    }
+        let model_dir = chosen.model_dir;
+        Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }))
+    } else {
+        let result = agent::download::download(config, &pinned_to(spec, &chosen), Target::ModelDir, show);
+        retention::remove_surplus(cache);
+        result
+    };
 
-    // Other directories may already have the unpacked layers of a container image.
-    let other_copies = version.other_copies(cache, &model_dir);
-    let spec = in_dir(with_weights(config, cache.weights.clone()), model_dir);
-    let spec = LoadSpec { version: Some(version.name()), other_copies, ..spec };
-    let result = agent::download::download(config, &spec, Target::ModelDir, show);
-
-    // Remove the earlier versions. If the folder cannot be locked, the next download removes them.
-    if let Ok(folder) = LockedFolder::lock(cache) {
-        folder.prune();
+    if matches!(result, Ok((Outcome::Complete, _))) && std::env::var_os(OSSC_UNPINNED).is_none() {
+        ossc_url_cache::pin(cache);
     }
     result
 }
@@ -169,18 +169,10 @@ fn load(
 /// this directory contains. Otherwise `verify` would report files as missing that the user never wanted.
 pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let Some(cache) = &config.run.url_cache else { return Ok(config.load.clone()) };
-    let newest = dirs::everywhere(cache).into_iter().next().ok_or(Error::NotCached { url: config.url() })?;
+    let (newest, has_all_files) =
+        ossc_url_cache::newest_dir(cache).ok_or(Error::NotCached { url: config.url() })?;
 
-    let objects = recorded_objects(&newest.path).unwrap_or_default();
-
-    // The URL may name one part of a GGUF model that is split into several files. `run` then loads all parts, whereas
-    // `download` takes that part alone. So if the directory has several files, compare all parts.
-    if objects.len() > 1
-        && let [source] = &config.sources[..]
-        && let Some(series) = whole_series(source)
-    {
-        return Ok(in_dir(LoadSpec { sources: vec![series], ..config.load.clone() }, newest.path));
-    }
+    let objects = recorded_objects(&newest).unwrap_or_default();
 
     let has_safetensors = |prefix| {
         objects
@@ -188,9 +180,9 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
             .any(|object| object.name.starts_with(prefix) && ossc_formats::is_safetensors(&object.name))
     };
 
-    // Infer the rule that chose the weights. The directory's name shows whether all files were wanted. Otherwise the
+    // Infer the rule that chose the weights. The directory's label shows whether all files were wanted. Otherwise the
     // weights show it: Mistral's format has `consolidated*.safetensors`, and the usual one has `model*.safetensors`.
-    let weights = if newest.has_prefix(&cache.all_files_prefix) {
+    let weights = if has_all_files {
         Weights::All
     } else if !has_safetensors("consolidated") {
         Weights::Indexed
@@ -199,7 +191,7 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     } else {
         Weights::Consolidated
     };
-    Ok(in_dir(with_weights(config, weights), newest.path))
+    Ok(in_dir(with_weights(config, weights), newest))
 }
 
 /// Returns `spec` with this choice of weights. If the user has passed `--include`, those patterns apply instead, as
@@ -212,7 +204,13 @@ pub(crate) fn with_weights(spec: &LoadSpec, weights: Weights) -> LoadSpec {
     spec
 }
 
+/// Returns `spec` for a load of this version.
+pub(super) fn pinned_to(mut spec: LoadSpec, chosen: &ChosenVersion) -> LoadSpec {
+    chosen.apply_to(&mut spec);
+    in_dir(spec, chosen.model_dir.clone())
+}
+
 /// Returns `spec` with another model directory.
-pub(super) fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
+fn in_dir(spec: LoadSpec, model_dir: PathBuf) -> LoadSpec {
     LoadSpec { files: ossc_modeldir::DirConfig { model_dir, ..spec.files }, ..spec }
 }

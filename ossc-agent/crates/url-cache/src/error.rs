@@ -1,0 +1,21 @@
+//! Errors of the cache.
+
+use std::io;
+use std::path::PathBuf;
+
+/// Why the cache cannot provide a version.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
+pub enum Error {
+    /// The files cannot be listed or stored.
+    #[error(transparent)]
+    Load(#[from] ossc_load::Error),
+    /// The folder of a URL cannot be used.
+    #[error("cannot write in {}; hint: set OSSC_CACHE_DIR to another directory", path.display())]
+    Folder { path: PathBuf, source: io::Error },
+    /// Neither the cache nor the source has the version that the command names.
+    #[error(
+        "cannot use version {id} of {url}: {found}; hint: name one of these, or leave out --model-version"
+    )]
+    UnknownVersion { id: String, url: String, found: String },
+}
