@@ -145,20 +145,28 @@ fn load(
     // The caller gets the folder from the output, and must be able to reserve it before another process removes it.
     std::mem::forget(reservation);
 
-    let result = if needs_no_load {
+    let pin = || {
+        if std::env::var_os(OSSC_UNPINNED).is_none() {
+            ossc_url_cache::pin(cache);
+        }
+    };
+
+    if needs_no_load {
+        pin();
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
         progress.files.total = version.objects.len();
         let model_dir = chosen.model_dir;
-        Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }))
-    } else {
-        let result = agent::download::download(config, &pinned_to(spec, &chosen), Target::ModelDir, show);
-        retention::remove_surplus(cache);
-        result
-    };
+        return Ok((Outcome::Complete, Download { is_complete: true, model_dir, progress, unverified: 0 }));
+    }
 
-    if matches!(result, Ok((Outcome::Complete, _))) && std::env::var_os(OSSC_UNPINNED).is_none() {
-        ossc_url_cache::pin(cache);
+    let result = agent::download::download(config, &pinned_to(spec, &chosen), Target::ModelDir, show);
+    retention::remove_surplus(cache);
+    if let Ok((Outcome::Complete, _)) = result {
+        pin();
+        if config.sync_at_exit {
+            ossc_url_cache::sync(cache)?;
+        }
     }
     result
 }

@@ -24,8 +24,7 @@ impl SeriesNames {
 }
 
 /// If `source` is one file of a split GGUF model, returns the source of that whole model.
-#[must_use]
-pub fn whole_series(source: &ossc_origin::SourceConfig) -> Option<ossc_origin::SourceConfig> {
+pub(crate) fn whole_series(source: &ossc_origin::SourceConfig) -> Option<ossc_origin::SourceConfig> {
     // Cut off the file's name, and keep everything up to and including the last slash.
     let folder = source.prefix.trim_end_matches(|letter| letter != '/');
     let SeriesNames { series, pattern } = SeriesNames::of(&source.prefix[folder.len()..])?;

@@ -47,7 +47,6 @@ pub use budget::Budget;
 pub use env::Environment;
 pub use error::{Error, Unreadable};
 pub use flags::{AccessFlags, Flags, PrefetchFlags, Subcommand, unquote_values};
-pub use gguf_url::whole_series;
 pub use local_command::{LocalCommand, LocalCopy, PATH_MARK, Word};
 pub use locate::locate;
 pub use model_settings::ModelSettings;

@@ -24,6 +24,7 @@ use std::time::SystemTime;
 use nix::unistd::geteuid;
 
 use crate::dir::{URL_FILE, VersionDir, is_hash, modified};
+use crate::error::Error;
 use ossc_config::{UrlCache, Weights};
 use ossc_sys::file::modes::create_dirs;
 
@@ -143,6 +144,21 @@ pub fn pin(cache: &UrlCache) {
     for folder in std::iter::once(&cache.folder).chain(&cache.other_folders) {
         File::create(folder.join(PIN_FILE)).ok();
     }
+}
+
+/// Waits until the disk has the records in a URL's folder, without which no start finds its versions offline.
+///
+/// # Errors
+/// If the disk fails.
+pub fn sync(cache: &UrlCache) -> Result<(), Error> {
+    let records = fs::read_dir(&cache.folder).into_iter().flatten().flatten().map(|entry| entry.path());
+
+    for path in records.chain([cache.folder.clone(), cache.user.roots[0].clone()]) {
+        // Another process may have removed the file.
+        let Ok(file) = File::open(&path) else { continue };
+        file.sync_all().map_err(|source| Error::Folder { path, source })?;
+    }
+    Ok(())
 }
 
 /// Whether `download --cache` of a release without pins has made one of these directories. Their names show that.

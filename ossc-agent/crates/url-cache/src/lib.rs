@@ -31,6 +31,6 @@ mod usage;
 mod version;
 
 pub use self::error::Error;
-pub use self::folder::{newest_dir, pin};
+pub use self::folder::{newest_dir, pin, sync};
 pub use self::placement::{Contents, Placed, Prospect, place, prospect};
 pub use self::version::{IfIncomplete, Version, plan};

@@ -4,11 +4,12 @@
 //! read. The command's settings and keys go only to the endpoint that they are for. A model from any other endpoint cannot be
 //! confirmed, and neither can one whose store does not answer in time.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use crate::dir::VersionDir;
 use ossc_base::Object;
@@ -28,16 +29,22 @@ pub(crate) struct Copy<'a> {
     pub(crate) dir: &'a VersionDir,
 }
 
-/// Returns for each copy whether its source would deliver it again. All requests together get `timeout`.
+/// Returns for each copy whether its source would deliver it again.
+///
+/// After one source has exceeded `limit`, no further one is asked, because each might take that long.
 pub(crate) async fn confirm(
     cache: &UserCache,
     copies: &[Copy<'_>],
     observers: &Observers,
-    timeout: Duration,
+    limit: Duration,
 ) -> Vec<bool> {
-    let deadline = Instant::now() + timeout;
+    let has_timed_out = Cell::new(false);
     let ask = async |copy: &Copy<'_>| {
-        let answer = timeout_at(deadline, is_at_source(cache, *copy, observers.clone())).await;
+        if has_timed_out.get() {
+            return false;
+        }
+        let answer = timeout(limit, is_at_source(cache, *copy, observers.clone())).await;
+        has_timed_out.update(|earlier| earlier || answer.is_err());
         answer == Ok(Some(true))
     };
     stream::iter(copies).map(ask).buffered(PARALLEL_MODELS).collect().await

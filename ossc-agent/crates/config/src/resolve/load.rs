@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use super::fetch::{fetch, shorten_retry_pauses};
 use super::folder::{Placement, check_directories, place_model, required_model_dir};
 use super::numbers::{MAX_TIMEOUT_SECONDS, duration};
+use crate::gguf_url::whole_series;
 use crate::merge::Merged;
 use crate::{
     DEFAULT_STATE_DIR, DiskCopy, Environment, Error, Flags, HubClient, LoadSpec, OnChange, Subcommand,
-    UrlCache, WaitMode, Weights, hub, peers, source, whole_series,
+    UrlCache, WaitMode, Weights, hub, peers, source,
 };
 use ossc_base::text::escape_control;
 use ossc_base::{BlockSize, ByteSize, env_vars};
