@@ -371,7 +371,7 @@ impl Play<'_> {
         // The client of a hub fetches the rest itself.
         let has_client = cell.has_hub_locks();
         let expected = match cell.entrance {
-            // The next call of its tree starts the load again (docs/reference/versions.md).
+            // The next call of its tree starts the load again (docs/guides/migrating.md).
             Entrance::Connector if cell.history == History::Kill => Expected::ModelOrError(Version::One),
             // The client fetches a file whose link it has not followed yet.
             Entrance::RunHub if is_ended && !cell.has_hub_locks() => Expected::ModelOrError(Version::One),
