@@ -106,7 +106,7 @@ fn foresee_load(model: &mut Model, means: &Means<'_>, start: &mut Option<Start>)
         match cache::prospect(&model.config, &model.config, url_cache, IfIncomplete::UseCopy)? {
             Prospect::Complete(forecast) => return Ok(forecast),
             Prospect::Load { chosen, answer, dir } => {
-                model.use_version(chosen, answer)?;
+                model.use_version(*chosen, answer)?;
                 model.config.audit_path = None;
                 new_dir = Some(dir);
             }

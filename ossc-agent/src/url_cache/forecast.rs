@@ -18,7 +18,7 @@ pub(crate) enum Prospect {
     Complete(Forecast),
     /// The version needs a load. `answer` is the source's listing.
     Load {
-        chosen: ChosenVersion,
+        chosen: Box<ChosenVersion>,
         answer: Option<SourceAnswer>,
         dir: FutureDir,
     },
@@ -49,7 +49,7 @@ pub(crate) fn prospect(
         }
         ossc_url_cache::Prospect::Load { chosen, present, freed_bytes } => {
             let dir = FutureDir { folder: cache.folder.clone(), present, freed_bytes };
-            Prospect::Load { chosen, answer: version.answer, dir }
+            Prospect::Load { chosen: Box::new(chosen), answer: version.answer, dir }
         }
     })
 }
