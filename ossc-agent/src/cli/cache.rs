@@ -19,7 +19,7 @@ use super::message::{print_all, print_message, print_result};
 use crate::agent::download::block_on;
 use crate::agent::is_whole_in_memory;
 use ossc_base::{ByteSize, error_chain};
-use ossc_config::{Environment, Flags, UserCache};
+use ossc_config::{Environment, Flags, UserCache, lacks_unit};
 use ossc_url_cache::entries::{self, Entry, Remover};
 use ossc_url_cache::prune::{self, Limits};
 
@@ -56,7 +56,7 @@ pub(super) enum Cache {
         older_than: Option<Duration>,
 
         /// Also remove the least recently used models, until the rest has at most this size, such as 500G
-        #[arg(long, value_name = "SIZE")]
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
         max_size: Option<ByteSize>,
 
         /// Print what would be removed, and change nothing
@@ -68,9 +68,19 @@ pub(super) enum Cache {
 }
 
 fn parse_age(text: &str) -> Result<Duration, &'static str> {
-    let span = text.trim().to_ascii_lowercase().parse::<Span>();
-    let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
+    let text = text.trim().to_ascii_lowercase();
+    // Whoever means months would lose all models that are older than minutes.
+    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "m") {
+        return Err("m could be minutes or months; write 30min or 30d");
+    }
+
+    let duration =
+        text.parse::<Span>().and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
     duration.and_then(Duration::try_from).or(Err("write an age such as 2w, 30d or 12h"))
+}
+
+fn parse_size(text: &str) -> Result<ByteSize, &'static str> {
+    text.parse().ok().filter(|_| !lacks_unit(text)).ok_or("write a size with its unit, such as 500G")
 }
 
 impl Cache {
@@ -258,8 +268,17 @@ mod tests {
         {
             assert_eq!(hours(text), Ok(wanted), "{text}");
         }
-        for text in ["", "30", "-1d", "soon", "1 month"] {
+        for text in ["", "30", "-1d", "soon", "1 month", "1M", "30m"] {
             assert!(hours(text).is_err(), "{text}");
         }
+        assert_eq!(hours("120min"), Ok(2));
+    }
+
+    #[test]
+    fn a_small_size_has_a_unit() {
+        for (text, bytes) in [("0", 0), ("500G", 500 << 30), ("1073741824", 1 << 30)] {
+            assert_eq!(parse_size(text), Ok(ByteSize(bytes)), "{text}");
+        }
+        assert!(parse_size("500").is_err() && parse_size("much").is_err());
     }
 }

@@ -211,13 +211,13 @@ fn take_over_from_sidecar(environment: &Environment) {
 }
 
 /// Whether an error in the settings keeps the program from starting. It does if the user has explicitly configured a
-/// source, because the user has to correct that setting, and if the engine would fail on a URL, or would not get
+/// source or `--offline`, because the user has to correct that setting, and if the engine would fail on a URL, or would not get
 /// the version that the user has named.
 fn ends_command(error: &ossc_config::Error, flags: &Flags, environment: &Environment) -> bool {
     let has_variable = [OSSC_FROM, "OSS_PATH"].iter().any(|name| environment.get(name).is_some());
     let names_source = !flags.from.is_empty() || flags.config.is_some() || has_variable;
     let needs_ossc = flags.model_version.is_some() || ossc_engines::has_unreadable_url(flags, environment);
-    (names_source && !error.is_no_model()) || needs_ossc
+    ((names_source || flags.offline) && !error.is_no_model()) || needs_ossc
 }
 
 /// Handles an error in the settings by starting the program as it was typed, unless the error ends the command.

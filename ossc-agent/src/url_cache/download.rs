@@ -15,7 +15,6 @@ use nix::sys::signal::Signal;
 
 use crate::agent::{self, Outcome};
 use crate::error::{Error, LoadError};
-use ossc_base::env_vars::internal::OSSC_UNPINNED;
 use ossc_base::text::escape_control;
 use ossc_base::{ByteSize, Object, error_chain, total_size};
 use ossc_config::{ChosenVersion, Config, LoadSpec, UrlCache, Weights};
@@ -145,14 +144,8 @@ fn load(
     // The caller gets the folder from the output, and must be able to reserve it before another process removes it.
     std::mem::forget(reservation);
 
-    let pin = || {
-        if std::env::var_os(OSSC_UNPINNED).is_none() {
-            ossc_url_cache::pin(cache);
-        }
-    };
-
     if needs_no_load {
-        pin();
+        ossc_url_cache::pin(cache, &chosen.model_dir);
         let total = total_size(&version.objects);
         let mut progress = LoadProgress { ready: total, total, ..LoadProgress::default() };
         progress.files.total = version.objects.len();
@@ -163,7 +156,7 @@ fn load(
     let result = agent::download::download(config, &pinned_to(spec, &chosen), Target::ModelDir, show);
     retention::remove_surplus(cache);
     if let Ok((Outcome::Complete, _)) = result {
-        pin();
+        ossc_url_cache::pin(cache, &chosen.model_dir);
         if config.sync_at_exit {
             ossc_url_cache::sync(cache)?;
         }
@@ -178,7 +171,7 @@ fn load(
 pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     let Some(cache) = &config.run.url_cache else { return Ok(config.load.clone()) };
     let (newest, has_all_files) =
-        ossc_url_cache::newest_dir(cache).ok_or(Error::NotCached { url: config.url() })?;
+        ossc_url_cache::newest_dir(cache).ok_or(Error::NotCached { url: cache.url.clone() })?;
 
     let objects = recorded_objects(&newest).unwrap_or_default();
 

@@ -60,6 +60,9 @@ def release(folder: str | os.PathLike[str]) -> None:
     A folder that several loads have returned stays until it is released as often. A folder outside of ossc's cache is
     never reserved, and releasing it does nothing.
     """
+    if "://" in os.fspath(folder):
+        raise ValueError("release takes the folder that a load has returned, and not a URL")
+
     path = os.path.abspath(folder)
     with _lock:
         if path in _reservations:

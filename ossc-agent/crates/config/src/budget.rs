@@ -56,6 +56,12 @@ impl TryFrom<String> for Budget {
     }
 }
 
+/// Whether the size of a cache is a bare number that nobody can mean as bytes, such as `500`.
+#[must_use]
+pub fn lacks_unit(size: &str) -> bool {
+    size.trim().parse().is_ok_and(|bytes: u64| (1..1 << 20).contains(&bytes))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

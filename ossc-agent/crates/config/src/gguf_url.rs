@@ -18,7 +18,9 @@ impl SeriesNames {
     fn of(file_name: &str) -> Option<Self> {
         let PartNames { start, rest_pattern } = PartNames::of(file_name)?;
         let pattern = format!("{}{rest_pattern}", escape_pattern(start));
-        let series = Series { named_file: file_name.to_owned(), name_start: start.to_owned() };
+        // Whichever part a URL names, the cache knows the model by its first.
+        let named_file = format!("{start}{}", rest_pattern.replacen("?????", "00001", 1));
+        let series = Series { named_file, name_start: start.to_owned() };
         Some(Self { series, pattern })
     }
 }

@@ -15,6 +15,7 @@ use nix::unistd::{AccessFlags, eaccess, geteuid};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::budget::lacks_unit;
 use crate::{Budget, Environment, Error, Flags, OverBudget, Weights};
 use ossc_base::env_vars;
 use ossc_base::text::escape_control;
@@ -59,8 +60,9 @@ impl UserCache {
     pub fn of(flags: &Flags, env: &Environment) -> Result<Self, Error> {
         let parse_budget = |text: &str| {
             let wanted = "write a size such as 500G, or a share of the disk such as 80%";
-            let invalid = |_| Error::invalid_value(env_vars::OSSC_CACHE_SIZE, escape_control(text), wanted);
-            Budget::try_from(text.to_owned()).map_err(invalid)
+            let budget = Budget::try_from(text.to_owned()).ok().filter(|_| !lacks_unit(text));
+            budget
+                .ok_or_else(|| Error::invalid_value(env_vars::OSSC_CACHE_SIZE, escape_control(text), wanted))
         };
 
         Ok(Self {
@@ -135,6 +137,8 @@ pub struct UrlCache {
     pub weights: Weights,
     /// The id of the only version that this command accepts (`--model-version`).
     pub named_version: Option<String>,
+    /// Whether this is `download --cache`, as the user has typed it.
+    pub pins: bool,
     /// The URL's folders in the other cache roots, and those of the superuser. This load only reads them.
     pub other_folders: Vec<PathBuf>,
     /// The model directories that release 0.4 may have made for the URL.
@@ -185,6 +189,7 @@ impl UrlCache {
             dir_prefix: format!("{}_{}_", short_name(url), hash(&format!("{endpoint} {url}"))),
             weights: weights.clone(),
             named_version: named_version(flags)?,
+            pins: flags.in_cache && env.get(env_vars::internal::OSSC_UNPINNED).is_none(),
             other_folders,
             legacy_dirs: ["", "/"].into_iter().filter_map(legacy_dir).collect(),
             caller: if geteuid().is_root() { env.sudo_caller() } else { None },

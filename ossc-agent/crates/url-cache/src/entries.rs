@@ -31,7 +31,7 @@ pub struct Entry {
     pub is_modified: bool,
     /// Whether a program or a load uses it.
     pub is_in_use: bool,
-    /// Whether `download --cache` was asked for the URL, so that its newest version is never evicted.
+    /// Whether `download --cache` was asked for it, so that it is never evicted.
     pub is_pinned: bool,
     pub(crate) found: Found,
     /// The directory that takes over its choices of files when it goes.
@@ -74,6 +74,8 @@ impl Entry {
             dir.path.join(&object.name).metadata().is_ok_and(|file| file.len() != object.size)
         };
 
+        let is_newest_complete = || folder.dirs.iter().find(|other| other.is_complete()) == Some(dir);
+
         Self {
             url: folder.url.clone(),
             id: dir.id(),
@@ -83,7 +85,7 @@ impl Entry {
             is_complete: objects.is_some(),
             is_modified: objects.iter().flatten().any(has_other_size),
             is_in_use: dir.is_in_use(),
-            is_pinned: folder.is_pinned(),
+            is_pinned: dir.label().is_pinned || (folder.is_pinned() && is_newest_complete()),
             found,
             heir: None,
         }

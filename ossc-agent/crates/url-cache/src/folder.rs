@@ -139,8 +139,26 @@ pub(crate) fn is_elsewhere(dir: &VersionDir, cache: &UrlCache) -> bool {
     real_parent(&dir.path) != own_place
 }
 
-/// Keeps the newest version of a URL from being evicted, in all roots that this user can write.
-pub fn pin(cache: &UrlCache) {
+/// Keeps what `download --cache` has provided in `model_dir` from being evicted. Does nothing for another command.
+///
+/// A named version is pinned itself. Otherwise the pin is for whichever version of the URL is the newest.
+pub fn pin(cache: &UrlCache, model_dir: &Path) {
+    if !cache.pins {
+        return;
+    }
+    if cache.named_version.is_none() {
+        return pin_url(cache);
+    }
+
+    if let Some(dir) = all_dirs(cache).into_iter().find(|dir| dir.path == model_dir) {
+        let _lock = FolderLock::of(dir.folder());
+        // Nothing is evicted from a root that is read-only.
+        dir.edit_label(|label| label.is_pinned = true).ok();
+    }
+}
+
+/// Pins a URL in all roots that this user can write.
+pub(crate) fn pin_url(cache: &UrlCache) {
     for folder in std::iter::once(&cache.folder).chain(&cache.other_folders) {
         File::create(folder.join(PIN_FILE)).ok();
     }
@@ -283,7 +301,7 @@ fn tag(root: &Path) -> io::Result<()> {
 
 /// Removes a directory, and its folder with the last one. Fails if a program or a load uses it.
 ///
-/// `heir` is a directory that has all its files, and takes over its choices.
+/// `heir` is a directory that has all its files, and takes over its choices and its pin.
 pub(crate) fn remove_unused(found: &Found, heir: Option<&VersionDir>) -> io::Result<()> {
     let lock = FolderLock::of(found.dir.folder());
     found.remove_locked(heir)?;
@@ -317,7 +335,10 @@ impl Found {
     pub(crate) fn remove_locked(&self, heir: Option<&VersionDir>) -> io::Result<()> {
         self.check_unused()?;
         if let Some(heir) = heir {
-            heir.edit_label(|label| label.choices.extend(self.dir.choices()))?;
+            heir.edit_label(|label| {
+                label.choices.extend(self.dir.choices());
+                label.is_pinned |= self.dir.label().is_pinned;
+            })?;
         }
         self.dir.remove()
     }

@@ -10,14 +10,14 @@ use std::path::PathBuf;
 
 use crate::dir::VersionDir;
 use crate::error::Error;
-use crate::folder::{FolderLock, all_dirs, dirs_in, is_elsewhere, own_dirs, pin, were_downloaded};
+use crate::folder::{FolderLock, all_dirs, dirs_in, is_elsewhere, own_dirs, pin_url, were_downloaded};
 use crate::retention::{self, contains};
 use crate::room::{self, Need};
 use crate::version::{LocalCopy, Version, find_own, holds};
 use ossc_base::{Object, version_of};
 use ossc_config::{ChosenVersion, CopyRule, LoadSpec, UrlCache};
 use ossc_load::recorded::missing_files;
-use ossc_modeldir::EqualFiles;
+use ossc_modeldir::{EqualFiles, user_files};
 
 /// What the new directory of a version contains before its load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +70,12 @@ pub async fn place(
     };
 
     let mut chosen = chosen(cache, &dir, version);
-    if contents == Contents::EqualFiles && !version.is_offline() && !dir.is_complete() {
-        let missing = missing_objects(&dir, version);
+    if contents == Contents::EqualFiles && !version.is_offline() {
+        let missing = if dir.is_complete() {
+            edited_objects(spec, &dir, version)
+        } else {
+            missing_objects(&dir, version)
+        };
         let need = Need { cache, dir: &dir, listing: &version.listing, missing: &missing };
         let avoids_disk = spec.in_memory && spec.copy_rule == CopyRule::Never;
         if !missing.is_empty() {
@@ -137,6 +141,14 @@ fn missing_objects(dir: &VersionDir, version: &Version) -> Vec<Object> {
     missing_files(&dir.path, version.objects.clone()).unwrap_or_else(|_| version.objects.clone())
 }
 
+/// The large objects that the load of a complete directory fetches again, because their files were edited.
+fn edited_objects(spec: &LoadSpec, dir: &VersionDir, version: &Version) -> Vec<Object> {
+    let edited: HashSet<_> = user_files(&dir.path).into_iter().collect();
+    let mut objects = version.large_objects();
+    objects.retain(|object| !spec.keep_edited && edited.contains(&object.name));
+    objects
+}
+
 /// The other directories of the URL.
 fn other_dirs(cache: &UrlCache, dir: &VersionDir) -> Vec<PathBuf> {
     all_dirs(cache).into_iter().filter(|other| other != dir).map(|other| other.path).collect()
@@ -199,7 +211,7 @@ fn reserve_own(cache: &UrlCache, version: &Version, contents: Contents) -> Resul
     let cache_error = |source: io::Error| Error::Folder { path: cache.folder.clone(), source };
     let lock = FolderLock::create(cache).map_err(cache_error)?;
     if were_downloaded(&dirs_in(&cache.folder), cache) {
-        pin(cache);
+        pin_url(cache);
     }
 
     let dir = match find_own(cache, version) {

@@ -1,6 +1,6 @@
 //! Chooses what `ossc-agent cache prune` removes.
 //!
-//! That is everything but the newest complete version of each URL. With a limit on age or size, whole models go too, the
+//! That is everything but pinned versions and the newest complete one of each URL. With a limit on age or size, whole models go too, the
 //! least recently used first. The user has asked for that, so a pin only puts a model last. But a copy that its
 //! [source](crate::source) does not confirm stays.
 

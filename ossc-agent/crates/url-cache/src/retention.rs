@@ -1,6 +1,6 @@
 //! Decides which versions of a URL stay while there is room.
 //!
-//! These stay: the newest complete version, a load of a newer one, and one previous version for a rollback. That is the
+//! These stay: the newest complete version, a load of a newer one, pinned versions, and one previous version for a rollback. That is the
 //! one which was used last. A directory also goes if another of its version has all its files.
 
 use std::collections::HashMap;
@@ -41,6 +41,7 @@ pub(crate) struct Facts {
     /// `None` if no load has recorded them.
     pub(crate) objects: Option<Vec<Object>>,
     pub(crate) is_complete: bool,
+    pub(crate) is_pinned: bool,
     pub(crate) last_used: Option<SystemTime>,
 }
 
@@ -48,9 +49,11 @@ impl Facts {
     fn of(dir: &VersionDir) -> Self {
         let found = Found::of(dir);
         let complete = dir.complete_objects();
+        let label = dir.label();
         Self {
             found,
-            listing: dir.label().listing,
+            listing: label.listing,
+            is_pinned: label.is_pinned,
             is_complete: complete.is_some(),
             objects: complete.or_else(|| dir.objects()),
             last_used: dir.last_used(),
@@ -141,7 +144,7 @@ pub(crate) fn surplus(groups: &[Group], keep: Keep) -> Vec<Surplus> {
     for (at, group) in groups.iter().enumerate() {
         for (position, facts) in group.0.iter().enumerate() {
             let is_wanted = if facts.is_complete {
-                [newest, previous].contains(&Some(at))
+                facts.is_pinned || [newest, previous].contains(&Some(at))
             } else {
                 keep != Keep::Newest && at == 0 && (position == 0 || facts.objects.is_some())
             };

@@ -1,7 +1,7 @@
 //! Makes room for a load, if it would not fit the disk or the budget.
 //!
 //! Older versions go first, and then the least recently used models. Nothing goes unless the load then fits. These never
-//! go: what is in use, the newest copy of a pinned URL, and a newest copy that its [source](crate::source) does not confirm.
+//! go: what is in use, what is pinned, and a newest copy that its [source](crate::source) does not confirm.
 //!
 //! A load takes its space only after it has begun, and one into memory much later. So its label *promises* the space,
 //! and other loads count it as taken.
@@ -285,7 +285,12 @@ impl<'a> Survey<'a> {
             let is_newest = !is_own_url && (at == 0 || Some(at) == newest_complete);
             for facts in &group.0 {
                 let is_newest_copy = is_newest && facts.is_complete;
-                if (is_newest_copy && self.is_pinned(folder)) || facts.found.dir.is_in_use() {
+                // A pin lets only `download --cache` replace the copy of its URL.
+                let has_pin_of_url = Some(at) == newest_complete
+                    && facts.is_complete
+                    && !(is_own_url && cache.pins)
+                    && self.is_pinned(folder);
+                if facts.is_pinned || has_pin_of_url || facts.found.dir.is_in_use() {
                     continue;
                 }
                 candidates.push(Candidate {

@@ -220,8 +220,15 @@ pub(crate) fn find_own(cache: &UrlCache, version: &Version) -> Option<VersionDir
 
 /// The error for a named version that cannot be had. `current` is the source's version, if the source was asked.
 fn unknown_version(id: &str, cache: &UrlCache, current: Option<&str>) -> Error {
-    let complete = usable_dirs(cache).into_iter().filter(VersionDir::is_complete);
-    let mut ids: Vec<_> = complete.filter_map(|dir| dir.id()).filter(|other| other != id).collect();
+    let complete: Vec<_> = usable_dirs(cache).into_iter().filter(VersionDir::is_complete).collect();
+    if let Some(dir) = complete.iter().find(|dir| dir.id().as_deref() == Some(id)) {
+        let objects = dir.objects().unwrap_or_default();
+        let changed = objects.into_iter().find(|object| !is_intact(&dir.path, std::slice::from_ref(object)));
+        let file = dir.path.join(changed.map(|object| object.name).unwrap_or_default());
+        return Error::ChangedVersion { id: id.to_owned(), url: cache.url.clone(), file };
+    }
+
+    let mut ids: Vec<_> = complete.iter().filter_map(VersionDir::id).collect();
     ids.dedup();
 
     let in_cache = if ids.is_empty() { "no complete version".to_owned() } else { ids.join(", ") };

@@ -20,7 +20,10 @@ pub(super) fn explain(name: &str, roots: &[impl AsRef<Path>]) -> String {
 
     let in_hugging_face = repository_in(&["hf://", "https://huggingface.co/"])
         .or_else(|| hugging_face_repository(folder.as_deref()?))
-        .or_else(|| (folder.is_none() && source_url::is_repository(name)).then(|| name.to_owned()));
+        .or_else(|| {
+            (folder.is_none() && name.contains('/') && source_url::is_repository(name))
+                .then(|| name.to_owned())
+        });
     if let Some(repository) = in_hugging_face {
         return format!(
             "{name} belongs to the cache of Hugging Face; hint: `hf cache rm model/{repository}` removes it there"

@@ -61,6 +61,7 @@ class Functions(unittest.TestCase):
         folder = ossc_agent.download(url)
         with ossc_agent.start(url) as load:
             load.wait()
+        self.assertRaises(ValueError, ossc_agent.release, url)
         ossc_agent.release(pathlib.Path(folder))
         self.assertTrue(is_in_use(url))
 

@@ -265,6 +265,7 @@ fn each_series_of_a_folder_is_a_model_of_its_own() -> anyhow::Result<()> {
     let output = |words: &[&str]| expect(&mut agent(&machine, words)?, exit::OK);
     let verified = output(&["verify", &url("a")])?;
     ensure!(verified.contains("2 of 2 files"), "{verified}");
+    output(&["verify", &url("a").replace("00001-of", "00002-of")])?;
 
     output(&["cache", "rm", &url("c")])?;
     let listed = output(&["cache", "ls"])?;

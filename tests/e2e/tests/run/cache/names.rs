@@ -79,6 +79,26 @@ fn a_named_version_is_never_replaced_by_another() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_pinned_version_outlasts_releases_and_names_a_changed_file() -> anyhow::Result<()> {
+    let site = Site::roomy(Dialect::S3)?;
+    let good = release(&site, "v1")?;
+    release(&site, "v2")?;
+    let pinned = site
+        .command(&["download", "--cache", "--quiet", "--model-version", &good, &site.url("a")], exit::OK)?;
+    release(&site, "v3")?;
+    release(&site, "v4")?;
+    site.command(&["cache", "prune"], exit::OK)?;
+    site.expect_cached(&["v1", "v4"])?;
+    ensure!(site.command(&["cache", "ls"], exit::OK)?.matches("pinned").count() == 1);
+
+    let weights = Path::new(pinned.trim()).join(WEIGHTS);
+    std::fs::write(&weights, "edit")?;
+    let ended = site.serve("a").option("--model-version", &good).run()?;
+    ended.expect_status(exit::LOCAL)?;
+    ended.expect_event("agent_failed", &[&format!("{} was changed", weights.display())])
+}
+
+#[test]
 fn rm_takes_a_prefix_and_says_what_it_has_freed() -> anyhow::Result<()> {
     let site = Site::roomy(Dialect::S3)?;
     for model in ["qwen/v1", "qwen/v2", "qwen-large"] {

@@ -1,6 +1,7 @@
 //! Tests of what goes, and what stays, if a model does not fit.
 
 use std::fs;
+use std::io::Write as _;
 
 use anyhow::ensure;
 use e2e::agent::{AgentOutput, exit};
@@ -82,6 +83,32 @@ fn a_model_stays_if_it_is_pinned_in_use_or_the_last_copy_slow() -> anyhow::Resul
         site.expect_cached(&["pinned", "gone", "new"])?;
     }
     Ok(())
+}
+
+#[test]
+fn only_a_download_replaces_a_pinned_copy_for_lack_of_room() -> anyhow::Result<()> {
+    let site = Site { budget: Some(MODEL_BYTES * 3 / 2), ..Site::roomy(Dialect::S3)? };
+    site.upload("a", "v1");
+    site.command(&["download", "--cache", &site.url("a")], exit::OK)?;
+
+    site.upload("a", "v2");
+    site.expect(&site.serve("a"), "v2")?.expect_event(WAY_CHOSEN, &["into memory"])?;
+    site.expect_cached(&["v1"])?;
+
+    site.command(&["download", "--cache", &site.url("a")], exit::OK)?;
+    site.expect_cached(&["v2"])
+}
+
+#[test]
+fn the_original_of_an_edited_file_gets_its_room_too() -> anyhow::Result<()> {
+    let site = Site::for_three(Limit::Budget)?;
+    site.start_new(&["a", "b", "c"])?;
+    let weights = folder_of(&site.expect(&site.serve("c"), "c")?).join(WEIGHTS);
+    fs::File::options().write(true).open(weights)?.write_all(b"edit")?;
+
+    site.expect(&site.serve("c"), "c")?;
+    ensure!(site.stored() <= FOR_THREE, "the edited file and its original exceed the budget");
+    site.expect_cached(&["b", "c"])
 }
 
 #[test]
@@ -204,7 +231,13 @@ fn only_a_folder_that_is_all_cache_is_tagged_as_one() -> anyhow::Result<()> {
 fn a_budget_that_is_no_size_is_refused() -> anyhow::Result<()> {
     let site = Site::roomy(Dialect::S3)?;
     let mut download = agent(&site.machine, &["download", "--cache", &site.url("a")])?;
-    let refusal = expect(download.env("OSSC_CACHE_SIZE", "plenty"), exit::USAGE)?;
-    ensure!(refusal.contains("OSSC_CACHE_SIZE") && refusal.contains("500G"), "{refusal}");
+    for budget in ["plenty", "80"] {
+        let refusal = expect(download.env("OSSC_CACHE_SIZE", budget), exit::USAGE)?;
+        ensure!(refusal.contains("OSSC_CACHE_SIZE") && refusal.contains("500G"), "{refusal}");
+    }
+
+    let offline = site.serve("a").arg("--offline").env("OSSC_CACHE_SIZE", "plenty").run()?;
+    offline.expect_status(exit::USAGE)?;
+    ensure!(offline.output.is_empty(), "the engine was left to fetch its URL");
     Ok(())
 }

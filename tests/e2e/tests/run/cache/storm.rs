@@ -55,7 +55,7 @@ impl Storm {
                 running.process().wait(TIMEOUT)?;
             }
             _ => {
-                let limit = format!("--max-size={}", random.u64(..2 * FOR_THREE));
+                let limit = format!("--max-size={}B", random.u64(..2 * FOR_THREE));
                 let ended =
                     agent(&site.machine, &["cache", "prune", &limit])?.envs(site.variables()).output()?;
                 // A model may have come into use since it was chosen.
