@@ -7,10 +7,14 @@
 //! On x86, the code is compiled once for each instruction set, and the set is chosen at run time. Arm needs no such
 //! choice, because every 64-bit Arm processor has NEON.
 
+use std::hint::black_box;
+
 use super::transpose::{self, BLOCK_WORDS, Block, Words};
 
 /// The number of 32-bit words in a vector of 256 bits.
 const AVX2_LANES: usize = 8;
+/// How many blocks ahead each message is fetched into the processor's cache.
+const PREFETCHED_BLOCKS: usize = 4;
 
 /// The words A, B, C and D of each lane.
 pub(super) type States<const LANES: usize> = [[u32; LANES]; 4];
@@ -113,6 +117,10 @@ fn compress_with<const LANES: usize>(
     let mut words = [[0; LANES]; BLOCK_WORDS];
 
     for index in 0..count {
+        // The processor follows only a few streams of reads by itself.
+        for blocks in messages {
+            prefetch(blocks.as_ptr().wrapping_add(index + PREFETCHED_BLOCKS));
+        }
         transpose(messages.map(|blocks| &blocks[index]), &mut words);
 
         // Each step needs the result of the step before it. A second vector gives the processor work meanwhile.
@@ -122,6 +130,18 @@ fn compress_with<const LANES: usize>(
             add_block::<LANES, 1>(states, &words);
         }
     }
+}
+
+/// Asks the processor to bring a block into its cache. The address need not be valid.
+#[inline(always)]
+fn prefetch(block: *const Block) {
+    // SAFETY: every x86-64 processor has this instruction, and it neither reads memory nor faults.
+    #[cfg(target_arch = "x86_64")]
+    unsafe {
+        std::arch::x86_64::_mm_prefetch::<{ std::arch::x86_64::_MM_HINT_T0 }>(block.cast());
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = block;
 }
 
 /// Adds one block to each lane. The lanes are split among `VECTORS` vectors, whose steps are interleaved.
@@ -145,10 +165,11 @@ fn add_block<const LANES: usize, const VECTORS: usize>(states: &mut States<LANES
             }
         }
 
-        round(&mut next, &block, 0);
-        round(&mut next, &block, 1);
-        round(&mut next, &block, 2);
-        round(&mut next, &block, 3);
+        let is_scalar = LANES == 1;
+        round(&mut next, &block, 0, is_scalar);
+        round(&mut next, &block, 1, is_scalar);
+        round(&mut next, &block, 2, is_scalar);
+        round(&mut next, &block, 3, is_scalar);
 
         for (state, next) in states.iter_mut().zip(&next) {
             for (vector, word) in next.iter().enumerate() {
@@ -161,19 +182,29 @@ fn add_block<const LANES: usize, const VECTORS: usize>(states: &mut States<LANES
 
 /// Runs the 16 steps of a round. The calls are written out, so that each step's rotation is known at compile time.
 #[inline(always)]
-fn round<const LANES: usize>(states: &mut States<LANES>, words: &Words<LANES>, round: usize) {
-    four_steps(states, words, 16 * round);
-    four_steps(states, words, 16 * round + 4);
-    four_steps(states, words, 16 * round + 8);
-    four_steps(states, words, 16 * round + 12);
+fn round<const LANES: usize>(
+    states: &mut States<LANES>,
+    words: &Words<LANES>,
+    round: usize,
+    is_scalar: bool,
+) {
+    four_steps(states, words, 16 * round, is_scalar);
+    four_steps(states, words, 16 * round + 4, is_scalar);
+    four_steps(states, words, 16 * round + 8, is_scalar);
+    four_steps(states, words, 16 * round + 12, is_scalar);
 }
 
 #[inline(always)]
-fn four_steps<const LANES: usize>([a, b, c, d]: &mut States<LANES>, words: &Words<LANES>, first: usize) {
-    step(a, [b, c, d], words, first);
-    step(d, [a, b, c], words, first + 1);
-    step(c, [d, a, b], words, first + 2);
-    step(b, [c, d, a], words, first + 3);
+fn four_steps<const LANES: usize>(
+    [a, b, c, d]: &mut States<LANES>,
+    words: &Words<LANES>,
+    first: usize,
+    is_scalar: bool,
+) {
+    step(a, [b, c, d], words, first, is_scalar);
+    step(d, [a, b, c], words, first + 1, is_scalar);
+    step(c, [d, a, b], words, first + 2, is_scalar);
+    step(b, [c, d, a], words, first + 3, is_scalar);
 }
 
 /// One of the 64 steps.
@@ -183,6 +214,7 @@ fn step<const LANES: usize>(
     [b, c, d]: [&[u32; LANES]; 3],
     words: &Words<LANES>,
     index: usize,
+    is_scalar: bool,
 ) {
     let round = index / 16;
     // Each of the four rounds reads the block's 16 words in another order (3.4).
@@ -197,7 +229,13 @@ fn step<const LANES: usize>(
             2 => b ^ c ^ d,
             _ => c ^ (b | !d),
         };
-        let sum = a[lane].wrapping_add(words[word][lane]).wrapping_add(T[index]).wrapping_add(mixed);
+
+        // Only `b` comes from the step before, so this sum can be ready early. Without `black_box`, the compiler adds
+        // its terms after `mixed`, and a single message takes a third longer. In a vector, it finds the better order.
+        let early = a[lane].wrapping_add(words[word][lane]).wrapping_add(T[index]);
+        let early = if is_scalar { black_box(early) } else { early };
+
+        let sum = early.wrapping_add(mixed);
         a[lane] = b.wrapping_add(sum.rotate_left(ROTATIONS[round][index % 4]));
     }
 }
