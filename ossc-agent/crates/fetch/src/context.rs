@@ -22,6 +22,7 @@ use super::checksums::Checksums;
 use super::config::FetchConfig;
 use super::connections::Connections;
 use super::error::{Cause, FetchError, LastFailure, RequestError, StartError};
+use super::hash_queue::MAX_WAITING_BYTES;
 use super::hashers::Hashers;
 use super::nic_balancer::NicBalancer;
 use super::parts::{PartPolicy, PathEstimate};
@@ -279,7 +280,15 @@ impl FetchContext {
         if file.needs_hashing() {
             self.hashers.follow(file, /* waiter */ None);
         }
+        self.hurry_hashers_at_end();
         after_block
+    }
+
+    /// Ends the wait for full batches of MD5s, if too few bytes are left to fill one.
+    pub(super) fn hurry_hashers_at_end(&self) {
+        if self.queue.missing_bytes() <= MAX_WAITING_BYTES {
+            self.hashers.hurry_all();
+        }
     }
 
     /// Calls `done` when the file is complete, or when only the calculation of its digest is outstanding.

@@ -6,7 +6,7 @@
 //!
 //! Vector instructions can calculate 16 MD5s at once, one in each lane. The tasks that a thread runs together are a
 //! *batch*. A full batch takes only about twice as long as one task. But the parts of a file arrive one after the
-//! other, so the early tasks have to wait until a batch is full. Other algorithms gain nothing from batches.
+//! other, so the early tasks have to wait until a batch is full, or until the load is about to end. Other algorithms gain nothing from batches.
 //!
 //! This module does no I/O and reads no clock. The threads of the module `hashers` call it under a lock.
 
@@ -17,16 +17,16 @@ use std::time::{Duration, Instant};
 use ossc_base::{Algorithm, Digest};
 use ossc_sys::md5::LANES;
 
-/// The size of the largest part that waits for a full batch.
+/// The size of the largest part or file that waits for a full batch. Among the common upload tools, s5cmd has the largest
+/// parts by default, with 50 MiB.
 ///
-/// A batch of such parts takes about 0.2 s, so waiting delays the end of a load by at most that time. Among the common
-/// upload tools, s5cmd has the largest parts by default, with 50 MiB.
-const MAX_WAITING_BYTES: u64 = 64 << 20;
+/// A batch of such parts takes about 0.2 s, so waiting delays the end of a load by at most that time.
+pub(super) const MAX_WAITING_BYTES: u64 = 64 << 20;
 /// The longest time for which a part waits for a full batch.
 ///
 /// The time is short, so that the part's bytes should still be in the page cache, even if memory is scarce. If no batch
 /// fills in this time, the download is slow, and there is enough CPU time for smaller batches.
-const MAX_WAIT: Duration = Duration::from_secs(1);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Up to this many waiting MD5 tasks, the longest ones run first.
 ///
 /// All tasks then end at about the same time. In the order of their arrival, a few tasks would be left over at the end
@@ -37,9 +37,9 @@ const MAX_SORTED_TASKS: usize = 2 * LANES;
 /// How a task shares a thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The MD5 of a short part, which waits for a full batch.
+    /// The MD5 of a short file or part, which waits for a full batch.
     ShortMd5,
-    /// The MD5 of a whole file or of a long part, which never waits for a full batch.
+    /// The MD5 of a long file or part, which never waits for a full batch.
     ///
     /// It finishes sooner alone, so it joins a batch only if there are more MD5 tasks than threads.
     LongMd5,
@@ -52,7 +52,7 @@ impl Kind {
     pub(super) fn of(expected: &Digest, missing_bytes: u64) -> Self {
         if expected.algorithm() != Algorithm::Md5 {
             Self::Other
-        } else if expected.is_composite() && missing_bytes <= MAX_WAITING_BYTES {
+        } else if missing_bytes <= MAX_WAITING_BYTES {
             Self::ShortMd5
         } else {
             Self::LongMd5

@@ -10,9 +10,9 @@
 //!
 //! A CRC-64 needs none of these threads, because it is calculated while the bytes are received.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -45,6 +45,10 @@ struct Work {
     /// Files that have new ready blocks. A thread must call `take_hash_tasks` on each of them.
     changed: VecDeque<Arc<File>>,
     queue: HashQueue<HashTask>,
+    /// See [`Hashers::hurry`].
+    hurried: HashSet<FileId>,
+    /// See [`Hashers::hurry_all`].
+    is_ending: bool,
     /// Number of further threads that may start.
     spare_threads: usize,
 }
@@ -78,6 +82,8 @@ impl Hashers {
             jobs: HashMap::new(),
             changed: VecDeque::new(),
             queue: HashQueue::new(threads),
+            hurried: HashSet::new(),
+            is_ending: false,
             spare_threads: threads,
         };
         let state = State {
@@ -93,8 +99,6 @@ impl Hashers {
     /// After the last block, the caller that finalizes the file passes a `waiter`. The waiter receives the result when
     /// the hashing is done.
     pub(super) fn follow(&self, file: &Arc<File>, waiter: Option<oneshot::Sender<Result<(), Error>>>) {
-        let Some(pool) = &self.pool else { return };
-
         let mut work = lock(&self.state.work);
         let new_job =
             || Job { file: Arc::clone(file), tasks: 0, is_changed: false, error: None, waiter: None };
@@ -107,6 +111,29 @@ impl Hashers {
             job.tasks += 1;
             work.changed.push_back(Arc::clone(file));
         }
+        self.start_thread(work);
+    }
+
+    /// Says that a file is needed soon. Once all its blocks have arrived, its tasks do not wait for a full batch.
+    pub(super) fn hurry(&self, file: FileId) {
+        let mut work = lock(&self.state.work);
+        if work.hurried.insert(file) && work.is_awaited(file) {
+            self.start_thread(work);
+        }
+    }
+
+    /// Says that the load is about to end, so that no task waits for a full batch any more.
+    pub(super) fn hurry_all(&self) {
+        let mut work = lock(&self.state.work);
+        let was_ending = std::mem::replace(&mut work.is_ending, true);
+        if !was_ending && work.choose().is_some() {
+            self.start_thread(work);
+        }
+    }
+
+    /// Starts another thread, unless all are running.
+    fn start_thread(&self, mut work: MutexGuard<'_, Work>) {
+        let Some(pool) = &self.pool else { return };
 
         let has_thread = work.reserve_thread();
         drop(work);
@@ -269,9 +296,10 @@ impl Work {
         self.jobs.get(&file).is_some_and(|job| job.waiter.is_some())
     }
 
-    /// Chooses the next batch. The tasks of a file with a waiter are urgent, and do not wait for a full batch.
+    /// Chooses the next batch.
     fn choose(&self) -> Option<Choice> {
-        self.queue.choose(Instant::now(), |task| self.is_awaited(task.file()))
+        let is_needed_now = |file| self.hurried.contains(&file) && self.is_awaited(file);
+        self.queue.choose(Instant::now(), |task| self.is_ending || is_needed_now(task.file()))
     }
 
     /// Returns whether another thread may start. If so, the caller must start it.

@@ -131,6 +131,7 @@ impl Fetcher {
     ///
     /// Calls `done` at once if the range is ready or its file has failed. Called by the gate.
     pub fn demand(&self, file: FileId, range: ByteRange, done: FetchCallback) {
+        self.shared.hashers.hurry(file);
         self.request(file, range, Priority::Demand, done);
     }
 
@@ -203,6 +204,7 @@ impl Fetcher {
     pub fn plan_first(&self, file: FileId) -> u64 {
         let Some(stored) = self.shared.model.file(file) else { return 0 };
         let size = stored.size();
+        self.shared.hashers.hurry(file);
         self.shared.queue.plan_first(file, ByteRange::new(0, size));
         size - stored.ready().bytes()
     }

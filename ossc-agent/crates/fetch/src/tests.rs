@@ -443,6 +443,22 @@ fn full_file_is_finalized_at_start() {
 }
 
 #[test]
+fn an_md5_is_finished_although_no_other_file_arrives_to_share_its_thread() {
+    let mut load = Load::start(1, 1, &[BLOCK, 100 * BLOCK], Origin::new(1 << 20, plain));
+    let mut bytes = vec![0; 2 << 20];
+    content("part-0", 0, &mut bytes);
+    let mut md5 = ossc_sys::md5::Md5::default();
+    md5.update(&bytes);
+    let file = Arc::clone(load.model.file(FileId(0)).unwrap());
+    file.set_object_digest(&ossc_base::Digest::new(ossc_base::Algorithm::Md5, &md5.finish()).unwrap());
+
+    load.fetcher.plan(FileId(0), file.range());
+
+    std::assert_matches!(load.event(), Event::Complete(FileId(0)));
+    assert!(file.has_matched_md5());
+}
+
+#[test]
 fn unknown_files_and_empty_ranges_are_answered_at_once() {
     let load = Load::start(1, 1, &[BLOCK], Origin::new(1, plain));
     assert_eq!(load.demand(7, 0, 1).try_recv(), Ok(Err(Failure::Other)));

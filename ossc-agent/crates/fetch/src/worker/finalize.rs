@@ -19,6 +19,7 @@ use super::Worker;
 use crate::connection::Connection;
 use crate::context::{FetchContext, ShutdownPhase};
 use crate::error::{Cause, RetryAction};
+use crate::hash_queue::MAX_WAIT;
 use crate::nic_balancer::NicFailure;
 use crate::retry::{Step, Verdict};
 use ossc_base::{FileId, error_chain};
@@ -129,12 +130,20 @@ async fn finalize_later(shared: Arc<FetchContext>, id: FileId, pause: Duration) 
 /// completion are released at once, without waiting for the digest.
 async fn finalize_when_hashed(shared: Arc<FetchContext>, file: Arc<File>) {
     loop {
-        let (waiter, hashed) = oneshot::channel();
+        let (waiter, mut hashed) = oneshot::channel();
         // Have a hashing thread read the file, and report through `waiter` when it is done.
         shared.hashers.follow(&file, Some(waiter));
+        shared.hurry_hashers_at_end();
         shared.notify_completion(file.id());
 
-        let Ok(hashed) = hashed.await else { return };
+        // An MD5 may wait for others to share its thread. But these never come if the load has stalled.
+        let hashed = if let Ok(hashed) = tokio::time::timeout(MAX_WAIT, &mut hashed).await {
+            hashed
+        } else {
+            shared.hashers.hurry(file.id());
+            hashed.await
+        };
+        let Ok(hashed) = hashed else { return };
         if let Err(error) = hashed {
             return fail_to_finalize(&shared, &file, error.into());
         }

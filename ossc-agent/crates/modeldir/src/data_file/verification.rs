@@ -26,8 +26,10 @@ use ossc_base::{Algorithm, BlockIndex, ByteRange, Digest, lock};
 use ossc_sys::file::{FileStat, modes};
 
 /// The file size up to which [`File::finalize`] computes the digest itself, instead of leaving that to the caller.
-/// Hashing that many bytes takes about 2 ms with MD5.
+/// Hashing that many bytes takes about 2 ms.
 const MAX_INLINE_HASH: u64 = 1 << 20;
+/// The same limit for MD5. It is lower, because the caller hashes many files at once, in a tenth of the CPU time.
+const MAX_INLINE_MD5: u64 = 64 << 10;
 
 /// Result of [`File::finalize`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -212,7 +214,9 @@ impl File {
     /// False for a streamed file, which keeps each block in memory only until the block is consumed.
     #[must_use]
     pub fn needs_hashing(&self) -> bool {
-        self.pending_digest().is_some() && self.size() > MAX_INLINE_HASH && !self.is_streamed()
+        let Some(digest) = self.pending_digest() else { return false };
+        let limit = if digest.algorithm() == Algorithm::Md5 { MAX_INLINE_MD5 } else { MAX_INLINE_HASH };
+        self.size() > limit && !self.is_streamed()
     }
 
     /// The algorithm of the digest that is being calculated, if it needs all bytes of the file in order.
