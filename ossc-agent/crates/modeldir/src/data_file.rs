@@ -16,6 +16,7 @@
 //!
 //! - `blocks` tracks which blocks are ready.
 //! - `write` stores the bytes. `parallel_writer` and `overflow` let several threads do so at once.
+//! - `huge_pages` makes writes to a file in memory cheaper.
 //! - `verification` compares the checksums, and `hash_task` calculates them.
 //! - `on_disk` saves the list of ready blocks for the next run, in a ready file.
 //! - `anonymous` lets a file in memory stand in for a hidden file.
@@ -24,6 +25,7 @@
 mod anonymous;
 mod blocks;
 mod hash_task;
+mod huge_pages;
 mod on_disk;
 mod overflow;
 mod parallel_writer;
@@ -40,6 +42,7 @@ use std::{fs, io};
 
 use self::anonymous::Anonymous;
 use self::blocks::Blocks;
+use self::huge_pages::HugePages;
 use self::on_disk::{Journal, RecordState};
 use self::parallel_writer::ParallelWriter;
 use self::verification::{PendingComparison, Verification};
@@ -120,6 +123,7 @@ pub struct File {
     /// Logs each committed block between two writes of the ready file.
     journal: Journal,
     parallel_writer: ParallelWriter,
+    huge_pages: HugePages,
     /// Measures how often the file is written.
     write_clock: WriteClock,
     disk: Mutex<DiskState>,
@@ -195,6 +199,7 @@ impl File {
             record: RecordState::outdated(),
             journal: Journal::default(),
             parallel_writer: ParallelWriter::default(),
+            huge_pages: HugePages::default(),
             write_clock: WriteClock::start(),
             disk: Mutex::new(DiskState { former: parts.former, completion: None }),
             directories,

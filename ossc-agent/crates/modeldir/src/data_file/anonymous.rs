@@ -8,22 +8,18 @@
 //! also copied to the disk, into a hidden file in the state directory `.ossc`. [`File::save_blocks`] copies blocks
 //! during the download, and [`File::write_behind`] copies the rest afterwards. The hidden file is then published.
 
-use std::collections::HashSet;
 use std::fs;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-
-use nix::errno::Errno;
 
 use super::on_disk::WRITEBACK_STEP;
 use super::{CopyError, Descriptor, File, FinalizeOutcome, Parts, READ_SIZE};
 use crate::error::{Context, Error, Result};
 use crate::rollback::Rollback;
 
-use ossc_base::{BlockIndex, ByteRange, lock};
+use ossc_base::{BlockIndex, ByteRange};
 use ossc_sys::file::{self, AlignedBuffer, FileStat, modes};
-use ossc_sys::pages::PIECE_SIZE;
 use ossc_sys::{anonymous_file, procfs};
 
 /// The number of bytes at the end of a file that are copied to the hidden file only after verification.
@@ -35,10 +31,6 @@ const UNSAVED_TAIL: u64 = 1 << 20;
 /// The state that is specific to an anonymous file.
 #[derive(Debug, Default)]
 pub(super) struct Anonymous {
-    /// Whether huge pages have to be requested explicitly. The kernel calls that collapsing (`MADV_COLLAPSE`).
-    collapses: AtomicBool,
-    /// The ranges for which huge pages were already requested, each as the file's generation and the range's offset.
-    collapsed: Mutex<HashSet<(u32, u64)>>,
     /// Whether a program has opened the file since the last call of [`File::take_use`].
     was_opened: AtomicBool,
     /// Whether this file's descriptor has been redirected to the published file on the disk, which frees the memory.
@@ -58,9 +50,6 @@ impl File {
         };
         let (stat, handle) = create().context("create a file in memory for", &self.path)?;
 
-        // `write_size` is the size of a huge page if the kernel uses huge pages for this file by itself. If it is
-        // smaller, huge pages must be requested.
-        let collapses = AtomicBool::new(stat.write_size < PIECE_SIZE && anonymous_file::can_collapse());
         let mut file = Self::new(Parts {
             id: self.id,
             object: self.object.clone(),
@@ -77,7 +66,8 @@ impl File {
             cache_epoch: Arc::clone(&self.cache_epoch),
         });
 
-        file.anonymous = Some(Anonymous { collapses, ..Anonymous::default() });
+        file.anonymous = Some(Anonymous::default());
+        file.prefer_huge_pages();
         file.copy_digests(self);
         Ok(file)
     }
@@ -104,37 +94,6 @@ impl File {
     #[must_use]
     pub fn is_only_in_memory(&self) -> bool {
         self.anonymous.as_ref().is_some_and(|anonymous| !anonymous.is_stored.load(Ordering::Relaxed))
-    }
-
-    /// Whether huge pages must be requested explicitly for this file.
-    pub(super) fn collapses(&self) -> bool {
-        self.anonymous.as_ref().is_some_and(|anonymous| anonymous.collapses.load(Ordering::Relaxed))
-    }
-
-    /// Requests huge pages for the block that contains `offset`.
-    ///
-    /// Each request interrupts all CPUs, so requests are kept rare: a single request covers the whole block.
-    pub(super) fn collapse_at(&self, offset: u64) {
-        let Some(anonymous) = &self.anonymous else { return };
-        if !self.collapses() {
-            return;
-        }
-
-        let length = self.layout.block_size().bytes().max(PIECE_SIZE);
-        let range = ByteRange::at(offset - offset % length, length).clip(self.size());
-        let is_first = lock(&anonymous.collapsed).insert((self.generation(), range.start()));
-        if !is_first {
-            return;
-        }
-
-        let Some(mapping) = self.parallel_writer.mapping(self.kept(), self.size()) else { return };
-        let result = mapping.collapse(range);
-        // `EAGAIN` is temporary. After any other error, stop requesting huge pages for this file.
-        let is_lasting_failure =
-            result.is_err_and(|error| error.raw_os_error() != Some(Errno::EAGAIN as i32));
-        if is_lasting_failure {
-            anonymous.collapses.store(false, Ordering::Relaxed);
-        }
     }
 
     /// Opens the file read-only for a program.

@@ -257,6 +257,9 @@ impl Start {
             directories: Arc::clone(&self.directories),
             cache_epoch: Arc::clone(&self.cache_epoch),
         });
+        if self.options.gating == Gating::Ungated && !visible {
+            file.prefer_huge_pages();
+        }
 
         match plan {
             FilePlan::Keep { record, .. } => Self::record_kept(&file, &record)?,

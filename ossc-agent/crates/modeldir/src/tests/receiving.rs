@@ -7,9 +7,10 @@ use std::os::unix::net::UnixStream;
 
 use crc_fast::{CrcAlgorithm, checksum};
 use ossc_sys::crc64::Crc64;
+use ossc_sys::pages::page_size;
 
-use super::super::ReceiveError;
-use super::scratch::{B, Kind, Mount, Scratch, block_bytes, object};
+use super::super::{Gating, ReceiveError, StartOptions, open};
+use super::scratch::{B, BOOT, Kind, Mount, Scratch, block_bytes, object};
 use ossc_base::{BlockIndex, FileId};
 
 /// Bytes that a test sends at once: they fit into the buffer of a socket.
@@ -54,6 +55,23 @@ fn files_with_huge_pages_take_their_bytes_from_a_socket() {
     fs::File::options().write(true).open(file.path()).unwrap().set_len(0).unwrap();
     receive(0, &[7; PIECE]);
     assert!(!file.add_to_checksum(B, PIECE, &mut crc64) && file.add_to_checksum(0, PIECE, &mut crc64));
+}
+
+#[test]
+fn hidden_files_get_huge_pages_on_a_plain_tmpfs_and_visible_ones_keep_their_holes() {
+    for (gating, allocated) in [(Gating::Ungated, B), (Gating::Gated, page_size() as u64)] {
+        let mut scratch = Scratch::new(Kind::Disk);
+        let mount = Mount::new(scratch.outer().join("memory"), "huge=never,size=64m");
+        scratch.config.model_dir = mount.0.join("model");
+        let options = StartOptions { gating, ..StartOptions::default() };
+        let model_files = open::open(&scratch.config, vec![object("a", 2 * B)], options, BOOT).unwrap();
+        let file = &model_files.files()[0];
+
+        file.write_at(B, b"x").unwrap();
+
+        assert_eq!(file.resident_bytes(), Some(allocated), "{gating:?}");
+        assert_eq!(file.takes_from_sockets(), gating == Gating::Ungated);
+    }
 }
 
 #[test]
