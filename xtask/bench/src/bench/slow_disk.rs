@@ -63,8 +63,10 @@ impl SlowDisk {
 
 impl Drop for SlowDisk {
     fn drop(&mut self) {
+        // A killed program keeps its files open until its last write to this disk has ended, which may take seconds.
+        // A plain unmount would fail meanwhile.
         for command in [
-            Command::new("umount").arg(self.path()),
+            Command::new("umount").arg("--lazy").arg(self.path()),
             Command::new("losetup").arg("--detach").arg(&self.device),
             Command::new("umount").arg("--lazy").arg(self.directory.join("nbd")),
         ] {
