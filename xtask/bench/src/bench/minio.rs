@@ -12,17 +12,22 @@ use xtask::stores::servers::{Kind, client};
 use xtask::{cmd, setup};
 
 use super::memory::MemoryReserve;
+use super::mount::Mount;
 use super::table::{Sample, median, sorted};
 use super::{Args, agent, turns, usage};
 use crate::bench_pages::Conditions;
 
 const MIB: u64 = 1 << 20;
 /// The size of each model.
-const MODEL_BYTES: u64 = 2048 * MIB;
+const MODEL_BYTES: u64 = 1024 * MIB;
 /// With `--quick`, a single file still has three of s5cmd's parts.
 const QUICK_MODEL_BYTES: u64 = 128 * MIB;
-/// The number of files of each model.
-const MODELS: [u64; 2] = [8, 1];
+/// The number of files of each model, and how it is downloaded.
+const MODELS: [(u64, &[Setting]); 3] = [
+    (8, &[Setting::Disk, Setting::Synced, Setting::OneProcessor, Setting::Memory]),
+    (1, &[Setting::Disk]),
+    (256, &[Setting::Disk]),
+];
 const BUCKET: &str = "s3://models";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,8 +47,42 @@ impl Contender {
     }
 }
 
+/// Where the tools write, and with what means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Setting {
+    /// To the page cache of the disk. Neither tool syncs.
+    Disk,
+    /// ossc syncs as it does by default, and the time includes a sync of the file system after either tool.
+    Synced,
+    /// Like `Disk`, but the tool has one processor, as an init container may have.
+    OneProcessor,
+    /// To a tmpfs with the default of small pages.
+    Memory,
+}
+
+impl Setting {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Synced => "disk, synced",
+            Self::OneProcessor => "disk, one processor",
+            Self::Memory => "tmpfs",
+        }
+    }
+
+    /// The words in front of the tool.
+    fn wrapper(self) -> &'static [&'static str] {
+        match self {
+            Self::Disk | Self::Memory => &[],
+            Self::Synced => &["sh", "-c", r#""$@" && sync --file-system "$HOME""#, "sh"],
+            Self::OneProcessor => &["taskset", "--cpu-list", "0"],
+        }
+    }
+}
+
 struct Bench<'a> {
     scratch: &'a Path,
+    memory: Mount,
     agent: PathBuf,
     s5cmd: PathBuf,
     /// The port of MinIO.
@@ -60,50 +99,64 @@ pub(super) fn report(args: &Args, conditions: &Conditions, scratch: &Path) -> Re
         if args.quick { (QUICK_MODEL_BYTES, 1) } else { (MODEL_BYTES, args.rounds()) };
 
     let (_server, port) = Kind::Minio.start(&setup::minio()?, &scratch.join("minio"))?;
-    let bench = Bench { scratch, agent, s5cmd, port, model_bytes };
+    let memory = Mount::tmpfs(scratch.join("memory"), "huge=never")?;
+    let bench = Bench { scratch, memory, agent, s5cmd, port, model_bytes };
     cmd::run_quietly(bench.client(&bench.s5cmd).args(bench.s5cmd_options()).args(["mb", BUCKET]))?;
 
     let mut rows = String::new();
-    for files in MODELS {
-        let samples = bench.measure_model(files, rounds)?;
-        rows += &bench.rows(files, &samples);
+    for (files, settings) in MODELS {
+        let url = format!("{BUCKET}/{files}/");
+        let originals = bench.upload(files, &url)?;
+        for &setting in settings {
+            let samples = bench.measure(setting, &url, originals.path(), rounds)?;
+            rows += &bench.rows(files, setting, &samples);
+        }
     }
 
     Ok(format!(
         "## A real MinIO\n\n\
          Written by `cargo xtask bench --minio`. Medians of {rounds} interleaved rounds, with the fastest and the slowest one in brackets.\n\n\
          {conditions}\n\
-         MinIO runs on the same machine, and answers over http. s5cmd has uploaded the objects in its parts of 50 MiB, so their only \
-         checksum is the MD5 of those parts. ossc compares it, and s5cmd does not. Both write to the page cache of the disk. The CPU time \
-         is that of the client. The memory of ossc includes up to 64 MiB of the page cache, which it has mapped for hashing.\n\n\
-         | model | tool | seconds | of s5cmd's time | CPU s/GB | peak memory, MiB |\n|---|---|---|---|---|---|\n{rows}"
+         MinIO runs on the same machine, and answers over http. s5cmd has uploaded the objects, the large ones in its parts of 50 MiB, \
+         so their only checksum is MD5. ossc compares it, and s5cmd does not. In \"disk, synced\", ossc syncs as it does by default, and \
+         the time of both tools includes a `sync` after them. In the other rows, neither syncs. MinIO may always use all processors. \
+         The memory for the files was in use just before, which [matters in a virtual machine](../developers/data-path.md#measuring). \
+         The CPU time is that of the client. The memory of ossc includes up to 64 MiB of the page cache, which it has mapped for hashing.\n\n\
+         | model | to | tool | seconds | of s5cmd's time | CPU s/GB | peak memory, MiB |\n|---|---|---|---|---|---|---|\n{rows}"
     ))
 }
 
 impl Bench<'_> {
-    /// Uploads a model, and returns the samples of each contender.
-    fn measure_model(&self, files: u64, rounds: usize) -> Result<[Vec<Sample>; 2]> {
-        let url = format!("{BUCKET}/{files}/");
-        let originals = self.upload(files, &url)?;
+    /// Returns the samples of each contender for the model at `url`, whose files are also in `originals`.
+    fn measure(
+        &self,
+        setting: Setting,
+        url: &str,
+        originals: &Path,
+        rounds: usize,
+    ) -> Result<[Vec<Sample>; 2]> {
+        let folder = if setting == Setting::Memory { self.memory.path() } else { self.scratch };
 
         // The warm-up also checks the files.
         for contender in CONTENDERS {
-            let target = tempfile::tempdir_in(self.scratch)?;
-            self.download(contender, &url, target.path())?;
-            cmd::run(
-                Command::new("diff").args(["-r", "--exclude=.ossc"]).arg(originals.path()).arg(target.path()),
-            )?;
+            let target = tempfile::tempdir_in(folder)?;
+            self.download(contender, setting, url, target.path())?;
+            cmd::run(Command::new("diff").args(["-r", "--exclude=.ossc"]).arg(originals).arg(target.path()))?;
         }
-        originals.close()?;
 
         let mut samples = CONTENDERS.map(|_| Vec::new());
         for round in 0..rounds {
             for index in turns(round, CONTENDERS.len()) {
                 let contender = CONTENDERS[index];
-                let target = tempfile::tempdir_in(self.scratch)?;
-                let sample = self.download(contender, &url, target.path())?;
+                let target = tempfile::tempdir_in(folder)?;
+                let sample = self.download(contender, setting, url, target.path())?;
 
-                eprintln!("round {round}, {url}, {}: {:.2} s", contender.name(), sample.seconds);
+                eprintln!(
+                    "round {round}, {url}, {}, {}: {:.2} s",
+                    setting.name(),
+                    contender.name(),
+                    sample.seconds
+                );
                 samples[index].push(sample);
             }
         }
@@ -124,16 +177,16 @@ impl Bench<'_> {
     }
 
     /// Downloads a model into an empty folder.
-    fn download(&self, contender: Contender, url: &str, target: &Path) -> Result<Sample> {
+    fn download(&self, contender: Contender, setting: Setting, url: &str, target: &Path) -> Result<Sample> {
         let report = self.scratch.join("usage");
         let mut time = self.client(&usage::program()?);
         usage::report_to(&mut time, &report);
+        time.args(setting.wrapper());
+        if setting != Setting::Synced {
+            time.envs([agent::NO_FSYNC]);
+        }
         match contender {
-            Contender::Agent => time.envs([super::agent::NO_FSYNC]).arg(&self.agent).args([
-                "download",
-                "--log-level=warn",
-                url,
-            ]),
+            Contender::Agent => time.arg(&self.agent).args(["download", "--log-level=warn", url]),
             Contender::S5cmd => {
                 time.arg(&self.s5cmd).args(self.s5cmd_options()).args(["cp", &format!("{url}*")])
             }
@@ -152,8 +205,8 @@ impl Bench<'_> {
         usage::read(&report)
     }
 
-    /// The rows of one model.
-    fn rows(&self, files: u64, samples: &[Vec<Sample>; 2]) -> String {
+    /// The rows of one model in one setting.
+    fn rows(&self, files: u64, setting: Setting, samples: &[Vec<Sample>; 2]) -> String {
         let times_of = |samples: &[Sample]| sorted(samples.iter().map(|sample| sample.seconds));
         let [_, of_s5cmd] = samples;
         let s5cmd_seconds = median(&times_of(of_s5cmd));
@@ -165,8 +218,9 @@ impl Bench<'_> {
             let cpu_seconds = median(&sorted(samples.iter().map(|sample| sample.cpu_seconds)));
             let memory = samples.iter().filter_map(|sample| sample.max_rss).max().unwrap_or(0);
             rows += &format!(
-                "| {files} x {} MiB | {} | {seconds:.2} ({:.2}-{:.2}) | {:.2} | {:.2} | {} |\n",
-                self.model_bytes / files / MIB,
+                "| {files} x {} MiB | {} | {} | {seconds:.2} ({:.2}-{:.2}) | {:.2} | {:.2} | {} |\n",
+                (self.model_bytes / files) as f64 / MIB as f64,
+                setting.name(),
                 contender.name(),
                 times.first().unwrap_or(&f64::NAN),
                 times.last().unwrap_or(&f64::NAN),
