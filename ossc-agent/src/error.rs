@@ -88,6 +88,15 @@ pub enum Error {
     /// The user's cache cannot be written, or lacks the version that the command names.
     #[error(transparent)]
     Cache(ossc_url_cache::Error),
+    /// A program cannot get a library of models.
+    #[error("cannot show {url} as a library of models: {reason}")]
+    ModelLibrary { url: String, reason: String },
+    /// The folder that shows a library of models cannot be used.
+    #[error(
+        "cannot show a library of models in {}; hint: name another folder, with --library FOLDER=URL",
+        path.display()
+    )]
+    View { path: PathBuf, source: io::Error },
     /// A command needs a model that the user's cache lacks.
     #[error(
         "the cache has no model of {url} from this endpoint; hint: `ossc-agent cache ls` lists its models"

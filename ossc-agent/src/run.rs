@@ -11,10 +11,13 @@
 //! 3. It hands the work that continues beside the program to the [loader](loader::Loader).
 //! 4. It executes the program in its own process.
 //!
+//! A library of models is shown before these steps, and its models are loaded when they are opened (`catalog`).
+//!
 //! The module `cli` turns the result into an exit status. For `doctor`, `forecast` takes the steps that change nothing.
 
 mod abandoned_load;
 pub(crate) mod caller;
+pub(crate) mod catalog;
 pub(crate) mod choice;
 mod cleaner;
 pub(crate) mod facts;
@@ -24,7 +27,7 @@ pub(crate) mod loader;
 pub(crate) mod model;
 mod oom_watcher;
 pub(crate) mod preload;
-mod program;
+pub(crate) mod program;
 pub(crate) mod readahead;
 mod ready;
 mod reasons;

@@ -144,12 +144,13 @@ pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
 pub(super) fn from_error(error: &Error) -> Exit {
     Exit(match error {
         Error::Load(error) => load_error_status(error),
-        Error::Config(_) => 2,
+        Error::Config(_) | Error::ModelLibrary { .. } => 2,
         Error::Manifest(_)
         | Error::AgentKilled { .. }
         | Error::InMemory { .. }
         | Error::Cache(_)
         | Error::NotCached { .. }
+        | Error::View { .. }
         | Error::DirectoryNotEmpty { .. } => 4,
         // The gate is the fanotify listener that makes readers wait for missing bytes.
         Error::Gate(_) => 5,

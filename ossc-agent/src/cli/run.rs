@@ -6,6 +6,7 @@
 mod container;
 mod helper;
 mod hints;
+mod model_library;
 mod status;
 
 use std::path::Path;
@@ -20,12 +21,14 @@ use super::logging;
 use super::message::{print_hint, print_message};
 use crate::agent::{self, Error, FromLauncher, ListenFds};
 use crate::run::caller::{self, Caller};
+use crate::run::catalog::start::Wanted;
 use crate::run::choice::Privileges;
 use crate::run::facts::find_privileges;
 use crate::run::launch::{self, Launcher};
 use crate::run::loader::{Context, Loader, Phase};
 use crate::run::model::Model;
 use crate::run::preload::library::LdPreload;
+use crate::run::program::Variables;
 use crate::run::{forecast, readahead, sidecar};
 use crate::sudo::request;
 use ossc_base::env_vars::{OSSC_FROM, OSSC_SIDECAR_LOCK};
@@ -51,6 +54,11 @@ pub(super) struct Run {
     /// Without privileges, let the program wait for files in a preloaded library; auto: only known engines
     #[arg(long, value_name = "WHEN", default_value = "auto")]
     ld_preload: LdPreload,
+
+    /// Show the models below this URL as a folder, and download each when the program opens it; the folder replaces the
+    /// URL in the program's arguments, or is FOLDER
+    #[arg(long, value_name = "[FOLDER=]URL", conflicts_with_all = ["sudo", "sidecar"], hide_short_help = true)]
+    library: Option<String>,
 
     /// Never load the model into memory
     #[arg(long, conflicts_with = "in_memory")]
@@ -84,10 +92,21 @@ impl Run {
     pub(super) fn run(self) -> Exit {
         let began_ns = ossc_sys::process::monotonic_ns();
         let environment = environment();
-        let flags = Flags { subcommand: Subcommand::Run, on_disk: self.on_disk, ..self.access.0 };
+        let mut flags = Flags { subcommand: Subcommand::Run, on_disk: self.on_disk, ..self.access.0 };
 
         // `run` is started by the user, by sudo on behalf of another `run`, or on behalf of the preloaded library.
         let caller = Caller::from_environment(&environment);
+        let mut variables = Variables::new();
+        if caller == Caller::User
+            && !self.sidecar
+            && let Some(wanted) = Wanted::find(self.library.as_deref(), &flags, &environment)
+        {
+            match model_library::show(&wanted, &flags, &environment, self.ld_preload, self.sudo) {
+                Ok(shown) => (flags.command, variables) = shown,
+                Err(exit) => return exit,
+            }
+        }
+
         let read = Model::read(&flags, &environment);
         let privileges = match (&read, caller) {
             (Ok(model), Caller::User) => find_privileges(&model.config, self.sudo),
@@ -118,7 +137,9 @@ impl Run {
 
         let model = match read {
             Ok(model) => model,
-            Err(error) if caller == Caller::User => return start_without_model(error, &flags, &environment),
+            Err(error) if caller == Caller::User => {
+                return start_without_model(error, &flags, &environment, variables);
+            }
             Err(error) => return exit::report(&error.into(), exit::NO_LOG_ON_STDERR),
         };
         let (log, log_file) = match start_log(&model.config.log, &flags) {
@@ -134,6 +155,7 @@ impl Run {
             environment: &environment,
             agent_options: agent_options(&flags).collect(),
             ld_preload: self.ld_preload,
+            variables,
             loader: Loader::new(Context { program, log, is_level_given: flags.log_level.is_some() }),
             log_file,
             began_ns,
@@ -147,7 +169,14 @@ impl Run {
     /// The subcommand with these flags, and none of its own options.
     pub(super) fn with_flags(flags: Flags) -> Self {
         let access = AccessFlags(flags);
-        Self { sudo: false, ld_preload: LdPreload::Auto, on_disk: false, sidecar: false, access }
+        Self {
+            sudo: false,
+            ld_preload: LdPreload::Auto,
+            library: None,
+            on_disk: false,
+            sidecar: false,
+            access,
+        }
     }
 
     /// Tells `doctor` what the subcommand would do.
@@ -221,7 +250,14 @@ fn ends_command(error: &ossc_config::Error, flags: &Flags, environment: &Environ
 }
 
 /// Handles an error in the settings by starting the program as it was typed, unless the error ends the command.
-fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &Environment) -> Exit {
+///
+/// `variables` are those of a library of models, if the program gets one. It then needs no model of its own.
+fn start_without_model(
+    error: ossc_config::Error,
+    flags: &Flags,
+    environment: &Environment,
+    variables: Variables,
+) -> Exit {
     let container_line = container::line_with_ossc(&caller::arguments(), &flags.command, environment);
     if ends_command(&error, flags, environment) {
         let exit = exit::report(&error.into(), exit::NO_LOG_ON_STDERR);
@@ -229,6 +265,9 @@ fn start_without_model(error: ossc_config::Error, flags: &Flags, environment: &E
             print_hint(format_args!("to start ossc in the container: {line}"));
         }
         return exit;
+    }
+    if !variables.is_empty() {
+        return report(&launch::execute(&flags.command, variables), exit::NO_LOG_ON_STDERR);
     }
 
     let reason = match container_line {

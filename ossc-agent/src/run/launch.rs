@@ -39,6 +39,8 @@ pub(crate) struct Launcher<'a> {
     /// The options on the command line that take effect only with an agent.
     pub(crate) agent_options: Vec<&'static str>,
     pub(crate) ld_preload: LdPreload,
+    /// The variables that the program gets however its models are provided.
+    pub(crate) variables: Variables,
     pub(crate) loader: Loader,
     pub(crate) log_file: Option<Arc<LogFile>>,
     /// When `run` started, on the monotonic clock.
@@ -112,7 +114,7 @@ impl Launcher<'_> {
             Next::Execute(variables) => {
                 Err(self.execute_with_model(&model, &model.config.command_to_start()?, variables))
             }
-            Next::ExecuteAlone => Err(execute(&model.config.command, Vec::new())),
+            Next::ExecuteAlone => Err(execute(&model.config.command, self.variables.clone())),
             Next::Exit(outcome) => Ok(outcome),
         }
     }
@@ -213,7 +215,7 @@ impl Launcher<'_> {
         // Let the program inherit a lock, which keeps a later start from hiding the files of this version.
         program::mark_version_in_use(config);
 
-        variables.extend(config.run.variables.iter().cloned());
+        variables.extend(config.run.variables.iter().chain(&self.variables).cloned());
         // The loader runs for as long as the program has processes. This variable lets it find these processes,
         // including the workers that `ray start` leaves in the background.
         if serve::is_wanted(config) || config.run.is_ray_node {

@@ -22,6 +22,8 @@ use std::{env, io};
 
 use serde::{Deserialize, Serialize};
 
+use super::catalog::job::CatalogJob;
+use super::catalog::version::Version;
 use ossc_base::env_vars::internal::{OSSC_RUN_COMMAND, OSSC_RUN_ROLE, OSSC_RUN_VERSION};
 use ossc_config::{Log, ModelSettings};
 use ossc_load::SavedListing;
@@ -42,6 +44,10 @@ pub(crate) enum Phase {
     Library(LoadJob),
     /// Download a model into the cache of `huggingface_hub`, and hold that client's lock files meanwhile.
     Locks(LoadJob),
+    /// Show a library of models, and answer the preloaded library there.
+    Catalog(CatalogJob),
+    /// Download this version of one model for a [`Phase::Catalog`].
+    CatalogModel { settings: Box<ModelSettings>, version: Version },
     /// Download a model for `run --sidecar`, and then serve it.
     Sidecar(Box<ModelSettings>),
     /// Serve the complete model to peers, and its metrics, while the program runs.
@@ -124,12 +130,11 @@ impl Loader {
         sent
     }
 
-    /// Starts the loader as a child of this process, with only this phase.
-    pub(super) fn spawn_child(self, phase: Phase) -> io::Result<Child> {
+    /// Starts the loader as a child of this process, with only this phase. Also returns the phase's socket.
+    pub(super) fn spawn_child(self, phase: Phase) -> io::Result<(Child, UnixStream)> {
         let (input, loader_end) = UnixStream::pair()?;
         let child = self.command(loader_end.into())?.spawn()?;
-        self.send(&input, phase)?;
-        Ok(child)
+        Ok((child, self.send(&input, phase)?))
     }
 
     fn spawn_detached(&self) -> io::Result<UnixStream> {
@@ -152,8 +157,11 @@ impl Loader {
     }
 
     fn command(&self, input: OwnedFd) -> io::Result<Command> {
-        // Start this executable by its real path, because ps(1) would otherwise show the name of a link.
-        let mut command = Command::new(env::current_exe()?);
+        // Start this executable by its real path, because ps(1) would otherwise show the name of a link. That path is
+        // gone if ossc has been upgraded since this process started.
+        let executable = env::current_exe()?;
+        let mut command =
+            Command::new(if executable.exists() { executable } else { "/proc/self/exe".into() });
         command.args([SUBCOMMAND, self.name]).env_clear().envs(self.environment()).stdin(input);
         Ok(command)
     }

@@ -82,7 +82,9 @@ pub(crate) fn run(lock_path: &Path, model: Option<Model>, is_level_given: bool) 
 
         if let Some(Model { settings, config, .. }) = model {
             let context = Context { program: std::process::id(), log: config.log.clone(), is_level_given };
-            let start_loader = || Loader::new(context).spawn_child(Phase::Sidecar(Box::new(settings)));
+            let start_loader = || {
+                Loader::new(context).spawn_child(Phase::Sidecar(Box::new(settings))).map(|(child, _)| child)
+            };
 
             if let Err(error) = supervise_loader(lock_path, &config, start_loader, &mut stop, &mut idle).await
             {

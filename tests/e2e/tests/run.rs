@@ -21,6 +21,7 @@ pub(crate) mod llama;
 mod loader;
 mod machine;
 mod memory_limits;
+mod model_library;
 mod monitoring;
 mod nodes;
 mod numa;

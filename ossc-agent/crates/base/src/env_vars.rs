@@ -158,6 +158,9 @@ pub mod internal {
     /// The process id of the user's program. All descendants of the program inherit this variable.
     pub const OSSC_RUN_PID: &str = "OSSC_RUN_PID";
 
+    /// The absolute path of the folder that shows a library of models. A further line has its path without links.
+    pub const OSSC_RUN_VIEW: &str = "OSSC_RUN_VIEW";
+
     /// Lets open(2) return before a file is complete.
     ///
     /// This is set if the program maps or reads its weights through the C library. The preloaded library then waits for

@@ -41,7 +41,7 @@ pub(crate) fn whole_series(source: &ossc_origin::SourceConfig) -> Option<ossc_or
 }
 
 /// A pattern that matches only this text.
-fn escape_pattern(text: &str) -> String {
+pub(crate) fn escape_pattern(text: &str) -> String {
     let mut pattern = String::new();
     for letter in text.chars() {
         if !letter.is_alphanumeric() && !"-_.".contains(letter) {

@@ -70,6 +70,8 @@ pub(super) struct Merged {
     pub(super) service_http: Option<String>,
     /// The version of the model that `run` chose for its program, if the environment passes one on.
     pub(super) chosen_version: Option<ChosenVersion>,
+    /// If the source is a library of models, the part of it to load.
+    pub(super) library_part: Option<ossc_formats::ModelPath>,
 }
 
 /// Merges flags, environment and file. `path` is the file's path, for error messages.

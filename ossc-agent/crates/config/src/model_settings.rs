@@ -27,9 +27,9 @@ const REEXEC_DEADLINE: Duration = Duration::from_secs(10);
 #[derive(Clone, Serialize, Deserialize)]
 pub struct ModelSettings {
     #[serde(with = "crate::portable")]
-    flags: Flags,
-    merged: Merged,
-    env: Environment,
+    pub(super) flags: Flags,
+    pub(super) merged: Merged,
+    pub(super) env: Environment,
 }
 
 impl fmt::Debug for ModelSettings {

@@ -50,6 +50,8 @@ pub(super) struct Engine {
     pub(super) own_urls: Names,
     /// The option that names the model's file, for an engine that reads a file and not a folder.
     pub(super) model_file: Option<UrlOption>,
+    /// The option that names a folder of models, of which the engine loads whichever a request names.
+    pub(super) models_folder: Option<UrlOption>,
     /// The settings that give the model of `model_file` a name in the engine's API.
     pub(super) alias: Names,
     /// The options that name additional weights: a projector (the image encoder of a multimodal model), a draft model,

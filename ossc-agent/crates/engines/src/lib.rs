@@ -14,6 +14,7 @@
 //! | Which models of a hub does it name? | `models.rs` |
 //! | Which URLs does it name, and how do paths replace them? | `url_options.rs`, `copies.rs`, `local_copy.rs` |
 //! | Would it fail on a URL that stays in its command? | `unreadable.rs` |
+//! | Does it name a library of models? | `model_library.rs` |
 //! | How does it use memory, other machines, and the preloaded library? | `memory.rs`, `nodes.rs`, `preload.rs` |
 //! | Which engine is a running process, and when is it ready? | `process.rs` |
 //! | How would ossc start inside the container of `docker run`? | `container.rs` |
@@ -26,6 +27,7 @@ mod copies;
 mod engine;
 mod local_copy;
 mod memory;
+mod model_library;
 mod models;
 mod nodes;
 mod preload;
@@ -40,6 +42,7 @@ mod url_options;
 
 pub use container::{container_command_in_cgroup, container_command_with_ossc};
 pub use engine::{HealthRoute, WhileStarting};
+pub use model_library::{NamedLibrary, named_library};
 pub use preload::{preload_of, removes_library};
 pub use process::{PortOwner, reads_only_header};
 pub use reading::{read, resolve};

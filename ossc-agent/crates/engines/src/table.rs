@@ -30,6 +30,7 @@ const DEFAULTS: Engine = Engine {
     served_urls: &[],
     own_urls: &[],
     model_file: None,
+    models_folder: None,
     alias: &[],
     companions: &[],
     has_own_client: false,
@@ -169,6 +170,7 @@ pub(super) const LLAMA_CPP: Engine = Engine {
         ("LLAMA_ARG_HF_REPO", "--hf-repo"),
         ("LLAMA_ARG_HF_FILE", "--hf-file"),
         ("LLAMA_ARG_MODEL", "--model"),
+        ("LLAMA_ARG_MODELS_DIR", "--models-dir"),
         ("LLAMA_ARG_MMPROJ", "--mmproj"),
         ("LLAMA_ARG_MMPROJ_URL", "--mmproj-url"),
         ("LLAMA_ARG_NO_MMPROJ_AUTO", "--no-mmproj-auto"),
@@ -217,6 +219,7 @@ pub(super) const LLAMA_CPP: Engine = Engine {
 /// passes requests to child processes that each load one model.
 const LLAMA_SERVER: Engine = Engine {
     alias: &["--alias", "-a", "LLAMA_ARG_ALIAS"],
+    models_folder: Some(UrlOption { names: &["--models-dir"], syntax: ValueSyntax::File }),
     health: Some(HealthRoute { port: ApiPort::Any, runs_without_model: true, ..HEALTH }),
     ..LLAMA_CPP
 };

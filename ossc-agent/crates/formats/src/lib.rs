@@ -9,6 +9,7 @@
 //! | Under which names do libraries store weights, their copies, and the state of a training? | `names.rs` |
 //! | Is this file a shard, and of which series? | `shard.rs` |
 //! | Is it an index or a configuration? | `role.rs` |
+//! | To which model does a file of a library of models belong? | `grouping.rs` |
 //! | What does an index list? | [`index`] |
 //! | Which of a repository's GGUF files form one model? | [`gguf`] |
 //! | Where does a file's header end, and which tensors does it describe? | [`header`] |
@@ -18,6 +19,7 @@ mod content;
 #[path = "../../../../tests/fuzz/targets/formats.rs"]
 pub mod fuzzing;
 pub mod gguf;
+mod grouping;
 pub mod header;
 pub mod index;
 mod names;
@@ -29,6 +31,7 @@ pub use content::{
     Format, is_documentation, is_named_like_weights, is_setting, is_surely_weights, is_weights,
     may_be_weights,
 };
+pub use grouping::ModelPath;
 pub use names::{
     CONSOLIDATED_INDEX, MODEL_SAFETENSORS, PICKLE_NAMES, SAFETENSORS_NAMES, is_checkpoint_folder,
     is_consolidated, is_copy_folder, is_main_weights, is_pickle, is_safetensors, is_training_file,

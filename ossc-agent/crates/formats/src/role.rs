@@ -15,7 +15,8 @@ use crate::shard::{INDEX_SUFFIX, index_name};
 /// models. Each component has its own folder.
 pub const PIPELINE_INDEX: &str = "model_index.json";
 /// The files that transformers, diffusers, Mistral's programs, `torch.distributed.checkpoint` and Triton read first.
-const CONFIGURATIONS: [&str; 5] = ["config.json", PIPELINE_INDEX, "params.json", ".metadata", "config.pbtxt"];
+pub(crate) const CONFIGURATIONS: [&str; 5] =
+    ["config.json", PIPELINE_INDEX, "params.json", ".metadata", "config.pbtxt"];
 
 /// The role of a file. Files are made visible in the order of these variants, and are hidden in the reverse order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -99,6 +99,7 @@ pub use object_path::STATE_DIR;
 pub use open::{DirConfig, check_unlocked, hide_incomplete, hide_incomplete_with, remove_placeholders};
 pub use placeholder::{
     PlaceholderKind, admit_group, enable_placeholders, has_placeholders, leads_to_placeholder,
+    placeholder_target,
 };
 pub use previous_version::{NewFiles, open_loaded, reader_of_update, roll_back_update};
 pub use ready_map::ReadyMap;

@@ -111,25 +111,32 @@ pub(super) fn create_for_library(
     hidden: &str,
     kind: PlaceholderKind,
 ) -> io::Result<()> {
-    // The first component of the target makes every lookup fail: it is either the link itself or a name that does not
-    // exist. The rest of the target tells the preloaded library which hidden file is meant.
     let leaf = name.file_name();
-    let first = match kind {
-        PlaceholderKind::Looping => leaf,
-        PlaceholderKind::Dangling => ossc_preload::protocol::DANGLING_PREFIX,
-    };
-    // One `../` for each folder in `name` leads back to the model directory.
-    let to_model_dir = "../".repeat(name.as_str().matches('/').count());
-    let target = format!(
-        "{first}/{to_model_dir}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
-        ossc_preload::protocol::PLACEHOLDER_SUFFIX
-    );
+    let target = placeholder_target(name.as_str(), hidden, kind);
 
     if readlinkat(parent, leaf).is_ok_and(|found| found == *target) {
         return Ok(());
     }
     remove(parent, leaf);
     Ok(symlinkat(target.as_str(), parent, leaf)?)
+}
+
+/// The target of a placeholder at the path `name` that leads the preloaded library to the file `hidden`.
+#[must_use]
+pub fn placeholder_target(name: &str, hidden: &str, kind: PlaceholderKind) -> String {
+    // The first component of the target makes every lookup fail: it is either the link itself or a name that does not
+    // exist. The rest of the target tells the preloaded library which hidden file is meant.
+    let (_, leaf) = ossc_formats::split_folder(name);
+    let first = match kind {
+        PlaceholderKind::Looping => leaf,
+        PlaceholderKind::Dangling => ossc_preload::protocol::DANGLING_PREFIX,
+    };
+    // One `../` for each folder in `name` leads back to the model directory.
+    let to_model_dir = "../".repeat(name.matches('/').count());
+    format!(
+        "{first}/{to_model_dir}{STATE_DIR}/{INCOMING_DIR}/{hidden}{}",
+        ossc_preload::protocol::PLACEHOLDER_SUFFIX
+    )
 }
 
 /// Removes this entry of a directory if it is a placeholder. Returns whether the entry was removed.

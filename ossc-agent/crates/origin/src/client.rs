@@ -301,6 +301,20 @@ impl Client {
         self.list_sources(no_connections).await
     }
 
+    /// Lists those objects of the first source whose names begin with `name_start`. Unlike a model, they may be none.
+    pub async fn list_starting_with(&self, name_start: &str) -> Result<Vec<Object>> {
+        let Some(located) = self.sources.first() else { return Ok(Vec::new()) };
+        let mut filter = located.filter.clone();
+        // A page leaves out the object whose key is the whole listed prefix, so list one letter less.
+        let shorter = name_start.strip_suffix(|letter| letter != '/').unwrap_or(name_start);
+        shorter.clone_into(&mut filter.name_start);
+
+        located.locate_once().await;
+        let (listed, _) = located.source.list(&filter).await?;
+        let objects = listed.into_iter().map(|entry| entry.object);
+        Ok(objects.filter(|object| object.name.starts_with(name_start)).collect())
+    }
+
     /// Lists all sources concurrently. If several sources fail, returns the error of the first source.
     async fn list_sources(&self, connections: RangeInclusive<u32>) -> Result<Listing> {
         let (near, distant) = connections.into_inner();

@@ -45,6 +45,12 @@ pub const FAILED: u8 = 0;
 pub const PART_IN_MEMORY: u8 = 2;
 /// The attached file is complete and verified.
 pub const WHOLE_IN_MEMORY: u8 = 3;
+/// The file cannot be loaded, because the disk has no room for its model.
+pub const NO_SPACE: u8 = 4;
+/// The flags of a lazy descriptor: access mode 3, which grants neither reading nor writing (open(2)), and `O_DSYNC`.
+///
+/// Programs also use access mode 3 for devices, so `O_DSYNC` is added as a mark that only lazy descriptors have.
+pub const LAZY_FLAGS: i32 = 0o10_003;
 /// The offset and length with which the library asks only where a file is, and whether it is complete. The downloader
 /// answers at once.
 pub const NO_BYTES: [isize; 2] = [-1, 0];
@@ -102,6 +108,29 @@ impl core::fmt::Display for ColdFile {
         let Self { device, inode, modified: [seconds, nanoseconds] } = self;
         write!(f, "{device}-{inode}-{seconds}-{nanoseconds}")
     }
+}
+
+/// The further requests for a *view*, the folder that shows a library of models.
+///
+/// A view has the placeholders, the state directory and the socket of a model directory. But its files are never
+/// published. Each hidden file is only a *stand-in*, which has the size and the time of its object, and no bytes. The
+/// answers carry descriptors, as for a model in memory: of a file in the user's cache, or of a copy of its header.
+///
+/// A request for the whole file of a placeholder's stand-in opens that file, in the version that the process must get.
+/// A lazy descriptor has a stand-in of its own, and so keeps its version.
+pub mod view {
+    use crate::env_vars;
+
+    /// The environment variable with the path of the view. Each line is one spelling of it.
+    pub const VARIABLE: &str = env_vars::internal::OSSC_RUN_VIEW;
+    /// The beginning of a stand-in's name. No other hidden file has it.
+    pub const STAND_IN_PREFIX: &str = "+";
+    /// The offset and length that open a file lazily. The answer is [`super::PART_IN_MEMORY`] with a lazy descriptor,
+    /// or the whole file.
+    pub const LAZY_OPEN: [isize; 2] = [-2, 0];
+    /// The offset and length that ask for a new listing of the source. In place of a hidden file, the request names the
+    /// path below the view that is missing, or the folder that is about to be listed.
+    pub const LISTING: [isize; 2] = [-3, 0];
 }
 
 /// The messages with which the library starts a download when the program was not started by `run`.

@@ -6,6 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `version`, `placement` | these two steps |
+//! | `copies` | opens single files of complete versions, for a library of models |
 //! | `retention` | which versions of a URL stay |
 //! | `room` | which models go if a new one does not fit |
 //! | `entries`, `prune` | what the command `cache` shows and removes |
@@ -16,6 +17,7 @@
 //! There are three locks. Whoever makes room holds that of the root, and may then take that of one URL. A program holds
 //! a shared lock on its version for as long as it runs, which nobody waits for. No request is sent under the first two.
 
+mod copies;
 mod dir;
 pub mod entries;
 mod error;
@@ -30,6 +32,7 @@ pub mod space;
 mod usage;
 mod version;
 
+pub use self::copies::CompleteCopy;
 pub use self::error::Error;
 pub use self::folder::{newest_dir, pin, sync};
 pub use self::placement::{Contents, Placed, Prospect, place, prospect};

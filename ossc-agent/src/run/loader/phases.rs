@@ -16,7 +16,7 @@ use crate::agent::download::{StopSignals, block_on};
 use crate::error::Error;
 use crate::run::preload::downloader;
 use crate::run::program::{Lifeline, OutputWatch, POLL_INTERVAL};
-use crate::run::{cleaner, readahead, ready, serve, sidecar, ways};
+use crate::run::{catalog, cleaner, readahead, ready, serve, sidecar, ways};
 use ossc_load::SourceAnswer;
 use ossc_load::download::DownloadObserver as _;
 use ossc_sys::{standard_error, unix_socket};
@@ -59,7 +59,8 @@ async fn serve_launcher(
 
         program = Some(context.program);
         let report_error = *report_error.get_or_insert_with(|| start_log(&context));
-        let beginning = Beginning { lifeline: Lifeline::new(context.program, socket), stop, report_error };
+        let beginning =
+            Beginning { lifeline: Lifeline::new(context.program, socket), context, stop, report_error };
         // The launcher notices that the phase's socket closes, and the other phases continue.
         if let Err(error) = beginning.spawn(phase, needs) {
             report_error(&ossc_sys::Error::context("start a thread of the loader")(error).into());
@@ -119,6 +120,7 @@ async fn wind_down(needs: &Needs, program: u32) {
 /// What a phase gets to begin with.
 struct Beginning {
     lifeline: Lifeline,
+    context: Context,
     stop: StopSignals,
     report_error: ReportError,
 }
@@ -129,6 +131,8 @@ impl Beginning {
         let (name, need) = match phase {
             Phase::Library(_) => ("ossc-library", Need::Download),
             Phase::Locks(_) => ("ossc-locks", Need::Download),
+            Phase::Catalog(_) => ("ossc-catalog", Need::WorkingDir),
+            Phase::CatalogModel { .. } => ("ossc-model", Need::Download),
             Phase::Sidecar(_) => ("ossc-sidecar", Need::Download),
             Phase::Serve(_) => ("ossc-serve", Need::WorkingDir),
             Phase::ReadAhead { .. } => ("ossc-readahead", Need::WorkingDir),
@@ -144,7 +148,7 @@ impl Beginning {
     }
 
     fn carry_out(self, phase: Phase, claim: &mut Claim) -> Result<(), Error> {
-        let Self { lifeline, stop, report_error } = self;
+        let Self { lifeline, context, stop, report_error } = self;
 
         match phase {
             Phase::Library(LoadJob { settings, listing }) => {
@@ -163,6 +167,10 @@ impl Beginning {
                     &lifeline,
                     stop,
                 );
+            }
+            Phase::Catalog(job) => catalog::server::run(job, context, &lifeline, report_error),
+            Phase::CatalogModel { settings, version } => {
+                catalog::download::run(*settings, &version, &lifeline)
             }
             Phase::Sidecar(settings) => sidecar::load(&settings, &lifeline, claim)?,
             Phase::Serve(settings) => serve::run(&settings.for_downloader()?, &lifeline, claim),

@@ -46,7 +46,7 @@ pub(crate) fn is_own_library(path: &Path) -> io::Result<bool> {
 pub(crate) type StartLog = fn(&Log);
 
 /// The arguments of a process.
-pub(super) fn read_command(pid: u32) -> io::Result<Vec<OsString>> {
+pub(in crate::run) fn read_command(pid: u32) -> io::Result<Vec<OsString>> {
     let cmdline = fs::read(format!("/proc/{pid}/cmdline"))?;
     let words = cmdline.strip_suffix(&[0]).unwrap_or(&cmdline).split(|byte| *byte == 0);
     Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())

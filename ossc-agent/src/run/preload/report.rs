@@ -2,6 +2,8 @@
 //!
 //! The loader sends it when it has laid out the files for the preloaded library, or has found that it cannot.
 
+use std::ffi::OsString;
+
 use serde::{Deserialize, Serialize};
 
 use crate::run::program::Lifeline;
@@ -13,6 +15,8 @@ pub(crate) enum Report {
     /// Each file is visible under its name, either complete or as a placeholder (a symbolic link at which the library
     /// waits).
     Ready,
+    /// This folder shows a library of models, with a placeholder for each file.
+    View(OsString),
     /// All files are complete, so the program needs no library.
     Complete,
     /// The library cannot serve the program, for this reason.
@@ -25,7 +29,7 @@ pub(crate) enum Report {
 
 impl Report {
     /// Sends the report to the launcher. Only the first report arrives.
-    pub(super) fn send(&self, lifeline: &Lifeline) {
+    pub(in crate::run) fn send(&self, lifeline: &Lifeline) {
         let launcher = lifeline.socket();
         let text = serde_json::to_vec(self).unwrap_or_default();
 

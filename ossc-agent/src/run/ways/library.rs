@@ -37,9 +37,10 @@ pub(in crate::run) fn start(model: &Model, ld_preload: LdPreload, loader: &Loade
         }
     };
 
-    let report = unless_stopped(async { Ok(start_downloader(model, loader).await) })?;
+    let report =
+        unless_stopped(async { Ok(begin_and_wait(Phase::Library(model.load_job()), loader).await) })?;
     match report {
-        Ok(Report::Ready) => Ok(Attempt::Ready(variables)),
+        Ok(Report::Ready | Report::View(_)) => Ok(Attempt::Ready(variables)),
         Ok(Report::Complete) => {
             // All files are already on the disk. Tell the user, and start the program without the library's variables.
             FirstLine::Copy.log(&model.config);
@@ -52,12 +53,13 @@ pub(in crate::run) fn start(model: &Model, ld_preload: LdPreload, loader: &Loade
     }
 }
 
-/// Starts the downloader, and waits for its report. The program inherits the socket, which keeps the downloader alive.
-async fn start_downloader(model: &Model, loader: &Loader) -> io::Result<Report> {
-    let socket = loader.begin(Phase::Library(model.load_job()))?;
+/// Begins a phase that answers the library, and waits for its report. The program inherits the socket, which keeps the
+/// phase alive.
+pub(in crate::run) async fn begin_and_wait(phase: Phase, loader: &Loader) -> io::Result<Report> {
+    let socket = loader.begin(phase)?;
     let report = receive_report(&socket).await?;
 
-    if let Report::Ready = report {
+    if let Report::Ready | Report::View(_) = report {
         // Usually this process becomes the program by exec(2), and the socket is simply inherited. But if ossc stands
         // in for the OSS Connector (another model loader), the program is already running. The socket then goes to the
         // coordinator, which lives as long as the program.

@@ -47,6 +47,10 @@ pub(super) fn load_spec(
     let mut sources: Vec<_> =
         std::iter::once(settings).chain(further).map(check_source).collect::<Result<_, _>>()?;
 
+    if let (Some(part), [source]) = (&merged.library_part, &mut sources[..]) {
+        *source = crate::library_source::source_of(part, source)?;
+    }
+
     // An engine is given one file of a split model, and opens the other files in the same folder. So whatever is meant
     // for an engine has them all. A plain download copies the one object, as `cp` does.
     if (flags.subcommand.is_run() || flags.in_cache)

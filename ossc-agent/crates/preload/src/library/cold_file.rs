@@ -14,6 +14,11 @@ use crate::sys::{self, AT_FDCWD, CPath};
 /// the copy in memory would fail that check.
 const COMPARING_PROGRAMS: [&[u8]; 3] = [b"cp", b"install", b"mv"];
 
+/// Whether this program is one of the [`COMPARING_PROGRAMS`].
+pub(crate) fn compares_inodes() -> bool {
+    COMPARING_PROGRAMS.contains(&sys::program_name())
+}
+
 /// Waits until a range (offset and length) of an open file is in memory. Returns `None` if the file has no copy there.
 pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
     let stat = sys::fstat(fd)?;
@@ -32,7 +37,7 @@ pub(crate) fn wait(fd: i32, range: [isize; 2]) -> Option<Bytes> {
 #[inline(never)]
 fn ask(file: ColdFile, range: [isize; 2]) -> Option<Bytes> {
     let model_dir = connector::served_model_dir()?;
-    if COMPARING_PROGRAMS.contains(&sys::program_name()) {
+    if compares_inodes() {
         return None;
     }
 

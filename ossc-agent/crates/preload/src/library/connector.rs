@@ -211,7 +211,7 @@ fn model_dir<'a>() -> Option<&'a [u8]> {
 }
 
 /// Returns the part of `path` after `folder`, if `path` is that folder or lies inside it.
-fn path_below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
+pub(crate) fn path_below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
     path.strip_prefix(folder).filter(|rest| rest.is_empty() || rest.starts_with(b"/"))
 }
 
@@ -288,7 +288,7 @@ fn join_for_path(access: u8, at: i32, path: &[u8]) -> Option<bool> {
 }
 
 /// Makes `path` absolute. A relative path starts at the folder with the descriptor `at`, as in openat(2).
-fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
+pub(crate) fn absolute(at: i32, path: &[u8]) -> Option<CPath> {
     if path.starts_with(b"/") {
         return CPath::join(&[path]);
     }

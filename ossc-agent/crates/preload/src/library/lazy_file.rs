@@ -8,18 +8,14 @@
 //! mapping. The hooks catch these failures, wait for the requested bytes, and read them through another descriptor.
 //! Once the file is complete, a readable descriptor replaces the lazy descriptor, under the same number.
 
-use crate::placeholder::{Bytes, WHOLE, wait};
-use crate::protocol::LAZY_OPEN_VARIABLE;
+use crate::placeholder::{Bytes, WHOLE, is_stand_in, wait};
+use crate::protocol::{LAZY_FLAGS, LAZY_OPEN_VARIABLE};
 use crate::sys::{
     AT_FDCWD, CPath, Fd, LOCK_EX, LOCK_UN, O_CLOEXEC, O_RDONLY, SEEK_CUR, SEEK_SET, dup3, fchmod, fcntl,
     flock, fstat, is_own_function, lseek, variable,
 };
 use crate::{cold_file, connector};
 
-/// The flags of a lazy descriptor: access mode 3 and `O_DSYNC`.
-///
-/// Programs also use access mode 3 for devices, so `O_DSYNC` is added as a mark that only lazy descriptors have.
-const LAZY_FLAGS: i32 = 0o10_003;
 const OWNER_WRITE: u32 = 0o200;
 const F_GETFD: i32 = 1;
 const F_GETFL: i32 = 3;
@@ -28,13 +24,10 @@ const F_GETFL: i32 = 3;
 ///
 /// `at` is the descriptor of the folder from which the path `hidden` starts, as for openat(2).
 pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
-    // Another library may override these functions and make the system calls directly, as tcmalloc does for mmap(2).
-    // Such a call would bypass the hooks, and fail on a lazy descriptor.
-    let are_calls_hooked = [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function);
     // ossc permits lazy opens only for programs that read through the C library. The permission arrives in an
     // environment variable, or in an answer of the process that started the download.
     let is_allowed = variable(LAZY_OPEN_VARIABLE).is_some() || connector::allows_lazy_open();
-    if !is_allowed || !are_calls_hooked {
+    if !is_allowed || !are_calls_hooked() {
         return None;
     }
 
@@ -56,6 +49,14 @@ pub(crate) fn open(at: i32, hidden: &CPath) -> Option<Fd> {
     lazy
 }
 
+/// Whether the program's reads and mappings reach the hooks.
+///
+/// Another library may override these functions and make the system calls directly, as tcmalloc does for mmap(2). Such
+/// a call would fail on a lazy descriptor.
+pub(crate) fn are_calls_hooked() -> bool {
+    [c"mmap", c"mmap64", c"read", c"pread64"].into_iter().all(is_own_function)
+}
+
 pub(crate) fn is_lazy(fd: i32) -> bool {
     let flags = fcntl(fd, F_GETFL);
     flags >= 0 && flags & LAZY_FLAGS == LAZY_FLAGS
@@ -68,11 +69,12 @@ pub(crate) fn complete(fd: i32) -> bool {
 
 /// Waits for the whole file if `path` names a lazy descriptor, as `/proc/self/fd/3` may. Returns false on failure.
 ///
-/// Without this wait, opening the path would give the program a readable descriptor of the incomplete file.
+/// Without this wait, opening the path would give the program a readable descriptor of the incomplete file. The
+/// stand-in to which such a path resolves in a view is refused, because it never becomes complete.
 pub(crate) fn may_open(path: &[u8]) -> bool {
     match descriptor_named_by(path) {
         Some(fd) => complete(fd),
-        None => true,
+        None => !is_stand_in(path),
     }
 }
 

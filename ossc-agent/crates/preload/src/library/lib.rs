@@ -8,9 +8,10 @@
 //! - `lazy_file` serves calls on a descriptor of an incomplete file.
 //! - `cold_file` redirects a program from a file on a slow disk to a copy in memory.
 //! - `memory_path` finds the path in the model directory for a file in memory.
+//! - `view` serves the folder that shows a library of models.
 //! - `connector` starts or joins the download if the program was not started by the subcommand `run`.
 //!
-//! Only `connector` keeps state. The other modules take no lock in memory either, so they work after fork(2) and in
+//! Only `connector` and `view` keep state. The other modules take no lock in memory either, so they work after fork(2) and in
 //! signal handlers.
 
 #![no_std]
@@ -28,6 +29,7 @@ mod placeholder;
 pub mod protocol;
 mod python;
 mod sys;
+mod view;
 
 // `build.rs` sets `shared_library` when it compiles the `.so` file. That build has no `std` to supply a panic handler.
 #[cfg(shared_library)]

@@ -7,11 +7,13 @@
 //! library decodes the link's target, and asks the downloader over a Unix socket for the bytes that the program needs.
 
 use crate::protocol::{
-    BYTES_REQUEST, DANGLING_PREFIX, NO_BYTES, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, SOCKET,
-    WHOLE_IN_MEMORY,
+    BYTES_REQUEST, DANGLING_PREFIX, NO_BYTES, NO_SPACE, PART_IN_MEMORY, PLACEHOLDER_SUFFIX, READY, SOCKET,
+    WHOLE_IN_MEMORY, view,
 };
 use crate::python;
-use crate::sys::{self, CPath, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespec, errno, flock};
+use crate::sys::{
+    self, CPath, EIO, ENOSPC, Fd, LOCK_EX, LOCK_UN, O_RDONLY, SignalSet, Timespec, errno, flock,
+};
 
 /// An offset and a length that cover any file.
 pub(crate) const WHOLE: [isize; 2] = [0, isize::MAX];
@@ -46,6 +48,13 @@ pub(crate) fn hidden_file(at: i32, path: &[u8], links: u32) -> Option<CPath> {
         // FOLDER/./RELATIVE_PATH.
         CPath::join(&[folder, b".", relative])
     })
+}
+
+/// Whether this path is that of a stand-in in a view, which has no bytes and must never be read.
+pub(crate) fn is_stand_in(path: &[u8]) -> bool {
+    let mut parts = path.rsplit(|byte| *byte == b'/');
+    let has_prefix = parts.next().is_some_and(|name| name.starts_with(view::STAND_IN_PREFIX.as_bytes()));
+    has_prefix && parts.next() == Some(b"incoming") && parts.next() == Some(b".ossc")
 }
 
 /// What realpath(3) would return if the placeholder were a file.
@@ -102,14 +111,36 @@ pub(crate) enum Bytes {
 /// Asks the downloader for a range of the hidden file, and waits until it has arrived. `range` is an offset and a
 /// length.
 ///
-/// Returns `None` if the file was published meanwhile, the load failed, or a signal interrupted the wait.
+/// Returns `None` if the file was published meanwhile, the load failed, or a signal interrupted the wait. See
+/// [`failure`].
 pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> {
     let (folder, name) = hidden.split();
+    let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
+
+    // If nobody answers, the downloader may have exited, and a new downloader may be about to take over. So retry while
+    // the file is still hidden and some downloader is alive. A request for no bytes only asks where the file is, and is
+    // never retried.
+    let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
+    request(&folder, name, range, may_retry)
+}
+
+/// The errno for a call whose [`wait`] has just failed.
+pub(crate) fn failure() -> i32 {
+    if errno().get() == ENOSPC { ENOSPC } else { EIO }
+}
+
+/// Sends a request to the socket beside `folder`, the folder of the hidden files, and waits for the answer. While
+/// nobody answers, the request is repeated if `may_retry` agrees.
+pub(crate) fn request(
+    folder: &Fd,
+    name: &[u8],
+    range: [isize; 2],
+    may_retry: impl Fn() -> bool,
+) -> Option<Bytes> {
     let [offset, length] = range;
 
     // The socket's real path may exceed the 108 bytes of an address (unix(7)). So use the short path
     // /proc/self/fd/N/../SOCKET, where N is a descriptor of the folder that contains the hidden files.
-    let folder = Fd::open(at, &CPath::join(&[folder])?, O_RDONLY)?;
     // The bytes form a `struct sockaddr_un`: the address family, followed by the path.
     let address = CPath::join(&[
         &AF_UNIX.to_ne_bytes(),
@@ -125,10 +156,6 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     sys::sigprocmask(SIG_BLOCK, &ALL_SIGNALS, Some(&mut program_mask));
     let wait_mask = with_deferred_signals(program_mask);
 
-    // If nobody answers, the downloader may have exited, and a new downloader may be about to take over. So retry while
-    // the file is still hidden and some downloader is alive. A request for no bytes only asks where the file is, and is
-    // never retried.
-    let may_retry = || range != NO_BYTES && Fd::open(at, hidden, O_PATH).is_some() && has_downloader(&folder);
     let answer = loop {
         let answer = ask(&address, &request, &wait_mask);
         let should_retry = matches!(answer, Answer::Missing) && may_retry();
@@ -143,12 +170,14 @@ pub(crate) fn wait(at: i32, hidden: &CPath, range: [isize; 2]) -> Option<Bytes> 
     };
     sys::sigprocmask(SIG_SETMASK, &program_mask, None);
 
+    let cause = if matches!(answer, Answer::NoSpace) { ENOSPC } else { EIO };
     match answer {
         Answer::Ready(bytes) => return Some(bytes),
         // In a Python program, let the handlers of the signal run now, so that Ctrl-C takes effect.
         Answer::Interrupted => python::run_signal_handlers(),
-        Answer::Failed | Answer::Missing => {}
+        Answer::Failed | Answer::NoSpace | Answer::Missing => {}
     }
+    errno().set(cause);
     None
 }
 
@@ -164,6 +193,7 @@ fn with_deferred_signals(mask: SignalSet) -> SignalSet {
 enum Answer {
     Ready(Bytes),
     Failed,
+    NoSpace,
     /// The file was published, or no downloader is listening.
     Missing,
     /// A signal ended the wait.
@@ -190,6 +220,7 @@ fn ask(address: &CPath, request: &CPath, blocked: &SignalSet) -> Answer {
         Some((answer @ (PART_IN_MEMORY | WHOLE_IN_MEMORY), Some(file))) => {
             Answer::Ready(Bytes::InMemory { file, is_whole: answer == WHOLE_IN_MEMORY })
         }
+        Some((NO_SPACE, _)) => Answer::NoSpace,
         // This includes an answer whose descriptor was dropped because the program has reached its limit of open files.
         Some(_) => Answer::Failed,
         None => Answer::Missing,

@@ -13,8 +13,10 @@ use core::ffi::CStr;
 use core::fmt;
 use core::sync::atomic::AtomicU64;
 
+pub(crate) const ENOENT: i32 = 2;
 pub(crate) const EIO: i32 = 5;
 pub(crate) const EACCES: i32 = 13;
+pub(crate) const ENOSPC: i32 = 28;
 pub(crate) const LOCK_EX: i32 = 2;
 pub(crate) const LOCK_UN: i32 = 8;
 pub(crate) const AT_FDCWD: i32 = -100;
@@ -26,8 +28,9 @@ pub(crate) const IS_X86: bool = cfg!(target_arch = "x86_64");
 /// The handle with which dlsym(3) finds the next definition of a function after this library's definition.
 pub(crate) const RTLD_NEXT: isize = -1;
 const PATH_MAX: usize = 4096;
-// Arm uses other values for these two (arch/arm64/include/uapi/asm/fcntl.h).
+// Arm uses other values for these three (arch/arm64/include/uapi/asm/fcntl.h).
 pub(crate) const O_DIRECT: isize = if IS_X86 { 0o40_000 } else { 0o200_000 };
+pub(crate) const O_DIRECTORY: isize = if IS_X86 { 0o200_000 } else { 0o40_000 };
 pub(crate) const O_NOFOLLOW: isize = if IS_X86 { 0o400_000 } else { 0o100_000 };
 
 // The numbers of system calls, from the kernel's syscall_64.tbl and asm-generic/unistd.h.

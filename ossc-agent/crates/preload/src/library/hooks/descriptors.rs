@@ -2,7 +2,8 @@
 
 use super::{Call, FAILS_WITH_MINUS_ONE, FdArg, Offset, fail, has_failed};
 use crate::lazy_file::{self, is_lazy, readable};
-use crate::sys::{self, EACCES, EIO, SEEK_CUR, SYS_MMAP, SYS_MUNMAP, SYS_PREAD64, errno, syscall};
+use crate::placeholder::failure;
+use crate::sys::{self, EACCES, SEEK_CUR, SYS_MMAP, SYS_MUNMAP, SYS_PREAD64, errno, syscall};
 
 const EBADF: i32 = 9;
 /// The size of a huge page, where pages are 4 KiB.
@@ -25,7 +26,7 @@ impl Call {
         }
 
         let offset = if offset_source == Offset::InArg { offset } else { sys::lseek(fd, 0, SEEK_CUR) };
-        let Some(file) = readable(fd, [offset, length]) else { return fail(EIO, -1) };
+        let Some(file) = readable(fd, [offset, length]) else { return fail(failure(), -1) };
         let count = syscall(SYS_PREAD64, file.0, buffer, length, offset);
         if count > 0 && offset_source == Offset::DescriptorPosition {
             sys::lseek(fd, count, SEEK_CUR);
@@ -52,7 +53,7 @@ impl Call {
             return result;
         }
         // The kernel refuses to map a lazy descriptor with EACCES. Wait for the file, and try again.
-        if lazy_file::complete(fd as i32) { self.with_aligned_address().run() } else { fail(EIO, -1) }
+        if lazy_file::complete(fd as i32) { self.with_aligned_address().run() } else { fail(failure(), -1) }
     }
 
     /// Suggests an address for a large mapping of a file in memory.
@@ -98,8 +99,8 @@ impl Call {
         if seeks_data_or_hole { self.run_readable(FdArg(0), FAILS_WITH_MINUS_ONE) } else { self.run() }
     }
 
-    /// Makes the call once the file of a lazy descriptor is complete. `failure` is the call's result for an error.
-    pub(super) unsafe fn run_readable(self, fd: FdArg, failure: isize) -> isize {
-        if lazy_file::complete(self.words[fd.0] as i32) { self.run() } else { fail(EIO, failure) }
+    /// Makes the call once the file of a lazy descriptor is complete. `failed` is the call's result for an error.
+    pub(super) unsafe fn run_readable(self, fd: FdArg, failed: isize) -> isize {
+        if lazy_file::complete(self.words[fd.0] as i32) { self.run() } else { fail(failure(), failed) }
     }
 }

@@ -2,24 +2,27 @@
 
 use core::mem::ManuallyDrop;
 
-use super::stream::lazy_stream;
+use super::stream::{has_lazy_streams, lazy_stream};
 use super::{Call, FAILS_WITH_NULL, MetadataArg, PathArg, ResultIn, fail, find_original, has_failed, text};
 use crate::lazy_file::{self, is_lazy, replace};
-use crate::placeholder::{self, Bytes, WHOLE, hidden_file, is_loading, wait};
+use crate::placeholder::{self, Bytes, WHOLE, failure, hidden_file, is_loading, wait};
 use crate::protocol::{NO_BYTES, PLACEHOLDER_SUFFIX, tree};
 use crate::sys::{
-    self, AT_FDCWD, CPath, EIO, IS_X86, O_CLOEXEC, O_DIRECT, O_NOFOLLOW, SYS_FSTAT, SYS_STATX, errno, syscall,
+    self, AT_FDCWD, CPath, EIO, ENOENT, Fd, IS_X86, O_CLOEXEC, O_DIRECT, O_DIRECTORY, O_NOFOLLOW, SYS_FSTAT,
+    SYS_STATX, errno, syscall,
 };
-use crate::{cold_file, connector, memory_path};
+use crate::{cold_file, connector, memory_path, view};
 
-const ENOENT: i32 = 2;
 const EXDEV: i32 = 18;
 const ENOTDIR: i32 = 20;
 const EINVAL: i32 = 22;
+const EROFS: i32 = 30;
 const ELOOP: i32 = 40;
 /// The bits of a mode that hold the file type (inode(7)).
 const S_IFMT: u16 = 0o170_000;
 const S_IFLNK: u16 = 0o120_000;
+/// The flags with which a file is opened in order to change it: `O_WRONLY`, `O_RDWR` and `O_TRUNC`.
+const FOR_WRITING: i32 = 0o1_003;
 /// The flags that show that a file is not opened only for reading: `O_WRONLY`, `O_RDWR` and `O_PATH`.
 const NOT_FOR_READING: i32 = 0o10_000_003;
 /// The number of symbolic links that the kernel follows in one path (`MAXSYMLINKS` in include/linux/namei.h).
@@ -100,7 +103,10 @@ impl Call {
     /// This matters only for a program that is configured with the environment variables of the OSS Connector, another
     /// model loader. Nobody has started a load for such a program, so its first call on a path in the model directory
     /// does (see `connector`). `access` is `tree::LOOK`, `tree::LIST` or `tree::OPEN`.
+    ///
+    /// A view may be updated at this point, too.
     unsafe fn may_access(self, access: u8, path: PathArg) -> bool {
+        view::refresh(self.folder(path), self.path(path), access == tree::LIST);
         connector::provide(access, self.folder(path), self.path(path))
     }
 
@@ -150,15 +156,53 @@ impl Call {
         result
     }
 
+    /// Serves a call that opens a file of a view. `whole` makes the call, as `in_memory` does for [`Self::retry`].
+    /// `lazily` turns a lazy descriptor into the call's result, if the call can take one.
+    ///
+    /// Returns `None`, and leaves the cause to [`failure`], if the file cannot be loaded.
+    unsafe fn open_in_view(
+        mut self,
+        path: PathArg,
+        stand_in: &CPath,
+        lazily: Option<impl FnOnce(Fd) -> Option<isize>>,
+        whole: impl FnOnce(Self) -> isize,
+    ) -> Option<isize> {
+        match view::open(self.folder(path), stand_in, lazily.is_some())? {
+            Bytes::InMemory { file, is_whole: true } => {
+                let link = CPath::from_fd(file.0)?;
+                self.words[path.index()] = link.bytes().as_ptr() as isize;
+                Some(whole(self))
+            }
+            Bytes::InMemory { file, is_whole: false } => lazily?(file),
+            // The source no longer has the file, so the call now finds no placeholder.
+            Bytes::InHiddenFile => Some(self.run()),
+        }
+    }
+
+    /// Calls `serve` with the stand-in behind the path. Returns `None` unless the path leads into a view.
+    ///
+    /// The function is not inlined, so that its large path buffer does not take stack space in every call.
+    #[inline(never)]
+    unsafe fn with_stand_in(self, path: PathArg, serve: impl FnOnce(&CPath) -> isize) -> Option<isize> {
+        Some(serve(&view::stand_in(self.folder(path), self.path(path), MAX_LINKS)?))
+    }
+
     /// The hook of open(2). It waits for an incomplete file or opens it lazily, and redirects a file that is in memory.
     pub(super) unsafe fn open(self, path: PathArg) -> isize {
-        // A path such as `/proc/self/fd/N` may reopen a lazy descriptor. `may_open` then waits for the whole file.
-        if !self.may_access(tree::OPEN, path) || !lazy_file::may_open(self.path(path)) {
+        if !self.may_access(tree::OPEN, path) {
             return fail(EIO, -1);
+        }
+        // A path such as `/proc/self/fd/N` may reopen a lazy descriptor. `may_open` then waits for the whole file.
+        if !lazy_file::may_open(self.path(path)) {
+            return fail(failure(), -1);
         }
 
         let flags_index = path.index() + 1;
         let flags = self.words[flags_index] as i32;
+        let wants_folder = self.words[flags_index] & O_DIRECTORY != 0;
+        if wants_folder {
+            view::refresh(self.folder(path), self.path(path), true);
+        }
         let result = self.run();
 
         // Open lazily only if the flags are exactly `O_RDONLY | O_CLOEXEC` (`O_RDONLY` is 0). Other flags suggest that
@@ -180,24 +224,39 @@ impl Call {
             return result;
         }
 
-        let open_hidden = |hidden: &CPath| {
-            let lazy = open_lazily(self.folder(path), hidden)?;
-            // The program owns the descriptor from here on, so it must not be closed.
-            Some(ManuallyDrop::new(lazy).0 as isize)
-        };
-        self.retry(path, open_hidden, |mut call| {
+        // The program owns the descriptor from here on, so it must not be closed.
+        let hand_over = |lazy: Fd| Some(ManuallyDrop::new(lazy).0 as isize);
+        let reopen = |mut call: Self| {
             // Drop two flags: O_NOFOLLOW because the path of a descriptor is a link, and O_DIRECT because files in
             // memory accept it only from Linux 6.6 on.
             call.words[flags_index] &= !(O_NOFOLLOW | O_DIRECT);
             call.run()
-        })
+        };
+
+        let open_in_view = |stand_in: &CPath| {
+            if wants_folder {
+                return fail(ENOTDIR, -1);
+            }
+            if flags & FOR_WRITING != 0 {
+                return fail(EROFS, -1);
+            }
+            // A program may read the header of each file that it lists, and that must not load all models.
+            let may_be_lazy = may_be_lazy || (flags == O_CLOEXEC && self.path(path).ends_with(b".gguf"));
+            let opened = self.open_in_view(path, stand_in, may_be_lazy.then_some(hand_over), reopen);
+            opened.unwrap_or_else(|| fail(failure(), -1))
+        };
+        let open_hidden = |hidden: &CPath| hand_over(open_lazily(self.folder(path), hidden)?);
+        self.with_stand_in(path, open_in_view).unwrap_or_else(|| self.retry(path, open_hidden, reopen))
     }
 
     /// Makes a call such as fopen(3), which takes a path and returns a pointer. Calls `retry` if the call fails on a
     /// placeholder.
     unsafe fn run_returning_pointer(self, access: u8, retry: impl FnOnce() -> isize) -> isize {
-        if !self.may_access(access, PathArg::Plain(0)) || !lazy_file::may_open(text(self.words[0])) {
+        if !self.may_access(access, PathArg::Plain(0)) {
             return fail(EIO, FAILS_WITH_NULL);
+        }
+        if !lazy_file::may_open(text(self.words[0])) {
+            return fail(failure(), FAILS_WITH_NULL);
         }
 
         let result = self.run();
@@ -211,15 +270,27 @@ impl Call {
     /// The hook of fopen(3). A GGUF file that is opened for reading may get a lazy stream.
     pub(super) unsafe fn open_stream(self) -> isize {
         let [path, mode, ..] = self.words;
-        let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf");
-        let open_lazily = |file: &CPath| if may_be_lazy { lazy_stream(file, mode) } else { None };
+        let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf") && has_lazy_streams();
+        let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
+        let into_stream = |lazy: Fd| lazy_stream(lazy, mode);
+        let open_lazily =
+            |file: &CPath| if may_be_lazy { into_stream(lazy_file::open(AT_FDCWD, file)?) } else { None };
+
+        let open_in_view = |stand_in: &CPath| {
+            if !is_for_reading {
+                return fail(EROFS, FAILS_WITH_NULL);
+            }
+            let lazily = may_be_lazy.then_some(into_stream);
+            let opened = self.open_in_view(PathArg::Plain(0), stand_in, lazily, |call| call.run());
+            opened.unwrap_or_else(|| fail(failure(), FAILS_WITH_NULL))
+        };
         let stream = self.run_returning_pointer(tree::OPEN, || {
-            self.retry(PathArg::Plain(0), open_lazily, |call| call.run())
+            self.with_stand_in(PathArg::Plain(0), open_in_view)
+                .unwrap_or_else(|| self.retry(PathArg::Plain(0), open_lazily, |call| call.run()))
         });
 
         // An ordinary stream may have opened a file that a load keeps in memory. `read_from_memory` then either
         // redirects the stream's descriptor, or returns a lazy stream, which replaces the ordinary stream.
-        let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
         if stream != FAILS_WITH_NULL
             && is_for_reading
             && !is_lazy(fileno(stream))
@@ -248,13 +319,14 @@ impl Call {
             return return_path(&path, buffer);
         }
 
-        // A file in memory has no path, so report the path of its placeholder.
-        let resolve_placeholder = |_| match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
+        // A file in memory has no path, and a file of a view has none that lasts. So report the path of the placeholder.
+        let resolve_placeholder = || match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
             Some(path) => return_path(&path, buffer),
             None => self.run(),
         };
         self.run_returning_pointer(tree::LOOK, || {
-            self.retry(PathArg::Plain(0), |_| None, resolve_placeholder)
+            self.with_stand_in(PathArg::Plain(0), |_| resolve_placeholder())
+                .unwrap_or_else(|| self.retry(PathArg::Plain(0), |_| None, |_| resolve_placeholder()))
         })
     }
 
@@ -317,6 +389,11 @@ impl Call {
     /// Creates a hard link. Waits for the file first, because a hard link to a placeholder would never become the file.
     pub(super) unsafe fn link(self, path: PathArg) -> isize {
         let at = self.folder(path);
+        // A view is like another file system.
+        if let Some(refused) = self.with_stand_in(path, |_| fail(EXDEV, -1)) {
+            return refused;
+        }
+
         // The 0 means that only the name itself is tested, and no link is followed to a placeholder.
         let find_hidden = || hidden_file(at, self.path(path), 0);
         let bytes = find_hidden().and_then(|hidden| wait(at, &hidden, WHOLE));
@@ -457,7 +534,15 @@ unsafe fn describe_memory(at: i32, hidden: &CPath, call: Call, metadata: Metadat
     let Metadata { start, size, blocks, .. } = metadata.locate(call);
     // stat(2) counts blocks of 512 bytes.
     let is_sparse = *blocks < *size / 512;
-    if is_sparse && let Some(Bytes::InMemory { file, .. }) = wait(at, hidden, NO_BYTES) {
+    let bytes = if placeholder::is_stand_in(hidden.bytes()) {
+        view::described_file(at, hidden)
+    } else if is_sparse {
+        wait(at, hidden, NO_BYTES)
+    } else {
+        None
+    };
+
+    if let Some(Bytes::InMemory { file, .. }) = bytes {
         match metadata {
             MetadataArg::Stat(_) => syscall(SYS_FSTAT, file.0, start),
             MetadataArg::Statx(_) => {

@@ -3,8 +3,7 @@
 use core::mem::ManuallyDrop;
 
 use super::{Call, Offset, find_original};
-use crate::lazy_file;
-use crate::sys::{self, AT_FDCWD, CPath};
+use crate::sys::{self, Fd};
 
 /// Bytes that a lazy stream reads at once.
 const STREAM_BUFFER: usize = 128 << 10;
@@ -26,8 +25,13 @@ unsafe extern "C" {
 #[repr(C)]
 struct CookieFunctions([*const (); 4]);
 
+/// Whether [`lazy_stream`] works. The layout of `FILE` is known only for glibc.
+pub(super) unsafe fn has_lazy_streams() -> bool {
+    find_original("gnu_get_libc_version\0") != 0
+}
+
 /// Opens a stream on a lazy descriptor. An ordinary stream would not work, because its reads bypass the hooks.
-pub(super) unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
+pub(super) unsafe fn lazy_stream(file: Fd, mode: isize) -> Option<isize> {
     unsafe extern "C" fn read(fd: &i32, buffer: isize, length: isize) -> isize {
         Call { next: find_original("read\0"), words: [*fd as isize, buffer, length, 0, 0, 0] }
             .read(Offset::DescriptorPosition)
@@ -44,12 +48,6 @@ pub(super) unsafe fn lazy_stream(hidden: &CPath, mode: isize) -> Option<isize> {
         result
     }
 
-    // The layout of `FILE` is known only for glibc.
-    if find_original("gnu_get_libc_version\0") == 0 {
-        return None;
-    }
-
-    let file = lazy_file::open(AT_FDCWD, hidden)?;
     let cookie = core::ptr::NonNull::new(malloc(STREAM_BUFFER_OFFSET + STREAM_BUFFER))?.as_ptr();
     // The order is read, write, seek and close. The stream cannot be written.
     let functions = CookieFunctions([read as _, core::ptr::null(), seek as _, close as _]);
