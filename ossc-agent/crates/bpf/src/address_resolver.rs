@@ -94,8 +94,13 @@ impl AddressResolver {
             }
             // A fault of which only the address is known.
             KIND_PAGE_FAULT => {
+                if let Some(mapping) = self.mappings.lookup(pid, address) {
+                    let offset = mapping.offset.saturating_add(address - mapping.memory.start());
+                    sink(ProbeEvent::Touch { tid, offset });
+                }
                 if let Some((file, range)) = self.resolve_fault(record) {
-                    report(file, range, AccessKind::Fault);
+                    let kind = AccessKind::Fault;
+                    sink(ProbeEvent::Access(Access { file, range, kind, pid, tid, at_ns }));
                 }
             }
             KIND_MAP => {
@@ -224,7 +229,7 @@ mod tests {
         let mut reported = Vec::new();
         resolver
             .handle(&entry, &mut |seen| {
-                let ProbeEvent::Access(access) = seen else { panic!("{seen:?}") };
+                let ProbeEvent::Access(access) = seen else { return };
                 reported.push((access.kind, access.range.start() / PAGE, access.range.end() / PAGE));
             })
             .unwrap();

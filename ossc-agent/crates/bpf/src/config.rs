@@ -24,7 +24,9 @@ pub enum Targets {
 }
 
 /// How reads are traced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize, clap::ValueEnum,
+)]
 pub enum ReadProbeMode {
     /// In the page cache if the kernel reports reads there (whole pages, all ways to read), else at read calls
     #[default]
@@ -34,7 +36,9 @@ pub enum ReadProbeMode {
 }
 
 /// How page faults are traced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize, clap::ValueEnum,
+)]
 pub enum FaultProbeMode {
     /// In the page cache if the kernel reports page faults there, else by address
     #[default]

@@ -11,6 +11,14 @@ use ossc_base::{Access, FileId};
 pub enum ProbeEvent {
     /// A file was accessed.
     Access(Access),
+    /// A thread has touched this byte of a mapped file, and caused a page fault. The [`Access`] of that fault follows,
+    /// and covers all pages that the kernel maps. Only x86-64 reports this.
+    Touch {
+        /// Thread id of the reader.
+        tid: u32,
+        /// Offset in the file.
+        offset: u64,
+    },
     /// A call had to wait for ossc's permission.
     Stall(Stall),
     /// A file with a fanotify permission mark was searched for holes.

@@ -99,6 +99,7 @@ fn start(targets: Targets) -> (Probes, Receiver<Access>) {
     let (sender, seen) = mpsc::channel();
     let sink = move |seen| match seen {
         ProbeEvent::Access(access) => sender.send(access).unwrap_or(()),
+        ProbeEvent::Touch { .. } => {}
         other => panic!("unexpected event {other:?}"),
     };
     let probes = Probes::start(&ProbeConfig::new(targets), sink).unwrap();

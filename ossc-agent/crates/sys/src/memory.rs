@@ -4,10 +4,10 @@
 //! still describes the whole machine, so the limits of cgroup v1 and v2 are read too.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 pub use super::procfs::{MEMINFO, meminfo_field};
-use super::procfs::{field, own_cgroups, own_mount_table, parse_cgroup, parse_mounts, read_number};
+use super::procfs::{field, own_cgroups, own_mount_table, read_number};
 
 /// A cgroup v1 limit of at least this value means "unlimited": the kernel's PAGE_COUNTER_MAX is near 2^63.
 const NO_LIMIT: u64 = 1 << 60;
@@ -249,32 +249,8 @@ fn sum_of_fields(stat: &str, names: &[&str]) -> u64 {
 ///
 /// `cgroups` is the text of the process's /proc/PID/cgroup, and `mounts` is the mount table.
 fn memory_cgroups(cgroups: &str, mounts: &str) -> Vec<MemoryCgroup> {
-    let mut found = Vec::new();
-    for cgroup in parse_cgroup(cgroups) {
-        let (kind, files) = match cgroup.controllers {
-            // The line for cgroup v2 lists no controllers.
-            "" => ("cgroup2", &V2),
-            list if list.split(',').any(|name| name == "memory") => ("cgroup", &V1),
-            _ => continue,
-        };
-
-        let Some(root) = cgroup_mount(mounts, kind) else { continue };
-        let own = root.join(cgroup.path.trim_start_matches('/'));
-        for dir in own.ancestors().take_while(|dir| dir.starts_with(root)) {
-            found.push(MemoryCgroup { dir: dir.to_owned(), files });
-        }
-    }
-    found
-}
-
-/// The mount point of the cgroup tree whose file system type is `kind`.
-///
-/// Cgroup v1 has several trees, so for v1 this is the tree with the memory controller.
-fn cgroup_mount<'t>(mounts: &'t str, kind: &str) -> Option<&'t Path> {
-    let has_memory = |options: &str| options.split(',').any(|option| option == "memory");
-    parse_mounts(mounts)
-        .find(|mount| mount.file_system == kind && (kind == "cgroup2" || has_memory(mount.super_options)))
-        .map(|mount| Path::new(mount.mount_point))
+    let dirs = super::procfs::cgroup_dirs(cgroups, mounts, "memory").into_iter();
+    dirs.map(|(dir, is_v2)| MemoryCgroup { dir, files: if is_v2 { &V2 } else { &V1 } }).collect()
 }
 
 #[cfg(test)]

@@ -17,14 +17,13 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 pub(crate) use activity::tcp_listeners;
-pub use activity::{OpenFile, activity, open_files};
+pub use activity::{OpenFile, Socket, activity, is_open_for_writing, open_files, sockets};
 pub use fanotify_group::{FanotifyGroup, FanotifyMark, MarkedObject, fanotify_groups};
 pub use maps::{FileMapping, file_mappings, mapped_paths, path_mapped_at, touched_code};
 pub use mountinfo::{Mount, mount_id_in_table, mount_table_of, own_mount_table, parse_mounts};
 pub use syscall::{ThreadState, WaitingCall, thread_state};
 use text::OWN;
-pub(crate) use text::read;
-pub use text::{fd_info, field, read_number};
+pub use text::{fd_info, field, read, read_number};
 
 /// Target of /proc/self/ns/pid in the initial pid namespace (`PROC_PID_INIT_INO`, include/linux/proc_ns.h).
 const INITIAL_PID_NAMESPACE: &str = "pid:[4026531836]";
@@ -48,11 +47,30 @@ fn numeric_entries(dir: impl AsRef<Path>) -> io::Result<Vec<u32>> {
 
 /// The start time of a process, in clock ticks since boot (field 22, proc_pid_stat(5)).
 pub fn start_time(pid: u32) -> io::Result<u64> {
-    let stat = read(pid, "stat")?;
-    // The name in field 2 may contain blanks, so count from its closing parenthesis. Field 3 then has index 0, and
-    // field 22 has index 19.
-    let field = stat.rsplit_once(')').and_then(|(_, fields)| fields.split_whitespace().nth(19));
-    field.and_then(|ticks| ticks.parse().ok()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    Stat::of(pid)?.number(22).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// The text of /proc/ID/stat, whose fields have the numbers of proc_pid_stat(5).
+#[derive(Debug)]
+pub struct Stat(String);
+
+impl Stat {
+    /// Reads the file of a process, or that of a thread if `id` is `PID/task/TID`.
+    pub fn of(id: impl Display) -> io::Result<Self> {
+        read(id, "stat").map(Self)
+    }
+
+    /// Returns field 3 or a later one. Field 2 is a name in parentheses, which may contain blanks.
+    #[must_use]
+    pub fn field(&self, number: usize) -> Option<&str> {
+        self.0.rsplit_once(')')?.1.split_whitespace().nth(number.checked_sub(3)?)
+    }
+
+    /// Returns a field that is a count.
+    #[must_use]
+    pub fn number(&self, number: usize) -> Option<u64> {
+        self.field(number)?.parse().ok()
+    }
 }
 
 /// Whether a thread belongs to this process.
@@ -103,6 +121,31 @@ pub fn parse_cgroup(text: &str) -> impl Iterator<Item = CgroupMembership<'_>> {
         let (controllers, path) = rest.split_once(':')?;
         Some(CgroupMembership { controllers, path })
     })
+}
+
+/// Returns the folders of the cgroups through which a controller may limit a process, with the innermost first.
+///
+/// `cgroups` is the text of /proc/PID/cgroup, and `mounts` is our mount table. The flag is set for cgroup v2.
+#[must_use]
+pub fn cgroup_dirs(cgroups: &str, mounts: &str, controller: &str) -> Vec<(PathBuf, bool)> {
+    let has_controller = |list: &str| list.split(',').any(|name| name == controller);
+    let mut found = Vec::new();
+
+    for cgroup in parse_cgroup(cgroups) {
+        // The line for cgroup v2 lists no controllers. Cgroup v1 has a tree for each group of controllers.
+        let is_v2 = cgroup.controllers.is_empty();
+        let tree = parse_mounts(mounts).find(|mount| match mount.file_system {
+            "cgroup" => has_controller(cgroup.controllers) && has_controller(mount.super_options),
+            other => is_v2 && other == "cgroup2",
+        });
+        let Some(root) = tree.map(|mount| mount.path()) else { continue };
+
+        let own = root.join(cgroup.path.trim_start_matches('/'));
+        found.extend(
+            own.ancestors().take_while(|dir| dir.starts_with(&root)).map(|dir| (dir.to_owned(), is_v2)),
+        );
+    }
+    found
 }
 
 /// Reads the cgroups of this process, as input for [`parse_cgroup`].

@@ -150,6 +150,11 @@ pub(super) fn is_contiguous(kind: AccessKind, last: ByteRange, next: ByteRange, 
     continues_last || (covers_last && kind == AccessKind::Fault)
 }
 
+/// The smallest range that contains both ranges.
+pub(super) fn hull(first: ByteRange, second: ByteRange) -> ByteRange {
+    ByteRange::new(first.start().min(second.start()), first.end().max(second.end()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,188 +1,211 @@
-//! Works out what a program was waiting for during its startup.
+//! Divides the measured waiting time of a start among its causes.
 //!
-//! `ossc-agent trace` prints a table of where the startup time went. Two kinds of data go into its [rows](crate::rows):
+//! Two kinds of data go into the [rows](crate::rows) of the report:
 //!
-//! - The [timeline](crate::timeline) divides the startup into short intervals. For each interval, it measures exactly
-//!   how long the program waited for the disk, and how long it was idle. It does not know why.
-//! - [Samples](crate::samples), taken from time to time, name the blocker that the program is waiting for, such as a
-//!   lock. They measure no durations. They assign a span of time to each blocker.
+//! - The [timeline](crate::timeline) divides the start into short intervals. For each interval, it measures exactly
+//!   how long the threads were in which state. It does not know why.
+//! - [Samples](crate::samples), taken from time to time, show what each thread waits for. They measure no durations.
 //!
-//! Where a span overlaps an interval, this module moves time from the rows `Disk` and `Idle` to the blocker's row. The
-//! sum of all rows does not change. Time without a known blocker stays in its row. The module does no I/O.
+//! In each sample, one wait is [blamed](crate::blame). This module divides the time of an interval among the samples
+//! within it, and moves each share to the row of the blamed wait. The sum of all rows does not change. The module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::causes::{Blocker, Cause};
-use super::live_threads::Wakeup;
-use super::rows::{Interval, Row, Times, share};
-use super::samples::{Samples, Span};
-use super::start::Start;
-use ossc_base::text::escape_control;
+use super::blame::Blame;
+use super::evidence::Cause;
+use super::format_writer::TraceInfo;
+use super::live_threads::Endings;
+use super::rows::{Interval, Row, Times};
+use super::samples::{Sample, ThreadWait};
+use super::start::{End, LongWait, Start};
+use super::tensors;
 
 /// Maximum number of causes that are listed.
-const LISTED_MAX: usize = 20;
+const CAUSES_MAX: usize = 100;
+/// The shortest wait of a thread that is listed by itself.
+const LONG_NS: u64 = 100_000_000;
+/// Maximum number of such waits. The longest are kept.
+const LONG_WAITS_MAX: usize = 1000;
+/// How far away a sample may be from an interval that has no sample of its own. The sampler's pauses are shorter, except
+/// late in a start, where they are much shorter than an interval.
+const REACH_NS: u64 = 250_000_000;
 
-/// The spans that explain waits for the disk, and the spans that explain idle time. Each list is sorted by time.
-#[derive(Debug, Default)]
-struct Spans<'s> {
-    disk: Vec<Span<'s>>,
-    idle: Vec<Span<'s>>,
+/// The samples' times, each with what the sample shows. They are in the order of time.
+type Series<T> = [(u64, T)];
+
+/// The waits of the same row, process name and object form one cause. Without an object, the call tells them apart.
+type Key<'s> = (Row, &'s str, &'s str, &'s str);
+
+fn key_of(wait: &ThreadWait) -> Key<'_> {
+    let evidence = &wait.evidence;
+    (evidence.row, &wait.process, &evidence.name, if evidence.name.is_empty() { evidence.call } else { "" })
 }
 
-/// The time that was attributed to one blocker.
-#[derive(Debug, Default)]
-struct Total {
-    waited_ns: u64,
-    /// The length of the longest single wait.
-    longest_ns: u64,
+/// The sums for one cause.
+#[derive(Default)]
+struct Total<'s> {
+    cause: Cause,
+    /// Each wait and its sampled time, by thread and beginning.
+    waits: HashMap<(u32, u64), (&'s ThreadWait, u64)>,
 }
 
-type Totals<'s> = HashMap<&'s Blocker, Total>;
+type Totals<'s> = BTreeMap<Key<'s>, Total<'s>>;
 
-/// Moves the waits with a known blocker to that blocker's row, for the whole program and for each process.
-///
-/// `start` is the measured startup, whose list `causes` is also filled in. `wakeups` records which helper threads ended
-/// a sleep of their main thread.
-pub(super) fn name_waits(start: &mut Start, samples: &Samples, wakeups: &HashSet<Wakeup>) {
-    let spans = Spans { disk: samples.spans(Row::Disk, wakeups), idle: samples.spans(Row::Idle, wakeups) };
+/// Moves the sampled waits to their rows, for the whole program and for each process, and lists their causes.
+pub(super) fn name_waits(start: &mut Start, samples: &[Sample], endings: &Endings, info: &TraceInfo) {
+    let end_ns = start.begin_ns + start.duration_ns;
+    let samples: Vec<_> = samples.iter().map(|sample| (sample.at_ns, sample)).collect();
+    let mut totals = sum_samples(&start.intervals, &samples);
 
-    let totals = attribute(&mut start.intervals, start.begin_ns, start.duration_ns, &spans);
-    start.times = Times::sum(&start.intervals, start.duration_ns);
-    start.causes = causes(totals);
+    let blame = Blame { endings, ready_ns: (start.end != End::Stopped).then_some(end_ns) };
+    let blamed = [Row::Model, Row::Disk, Row::Processor, Row::Idle].map(|state| {
+        let waits = samples.iter().filter_map(|(at_ns, sample)| Some((*at_ns, blame.of(sample, state)?)));
+        (state, waits.collect())
+    });
 
-    let mut by_process: HashMap<u32, Spans<'_>> = HashMap::new();
-    for span in &spans.disk {
-        by_process.entry(span.pid).or_default().disk.push(*span);
-    }
-    for span in &spans.idle {
-        by_process.entry(span.pid).or_default().idle.push(*span);
-    }
-
+    start.times = attribute(&mut start.intervals, &blamed, |wait, ns| {
+        let cause = &mut totals.entry(key_of(wait)).or_default().cause;
+        cause.waited_ns += ns;
+        cause.cached_reads_ns += if wait.evidence.is_cached_read { ns } else { 0 };
+        cause.download_ns += if wait.evidence.is_download { ns } else { 0 };
+        true
+    });
     for process in &mut start.processes {
-        if let Some(spans) = by_process.get(&process.pid) {
-            attribute(&mut process.intervals, process.begin_ns, process.duration_ns, spans);
-            process.times = Times::sum(&process.intervals, process.duration_ns);
-        }
+        process.times = attribute(&mut process.intervals, &blamed, |wait, _| wait.pid == process.pid);
     }
+
+    start.thread_waits = long_waits(&totals, endings, end_ns);
+    start.causes = causes(totals, info);
 }
 
-/// Attributes the waits of one process, or of the whole program, to blockers. Returns the total for each blocker.
-///
-/// This covers both the waits within `intervals` and the idle time in the gaps between them.
-fn attribute<'s>(
-    intervals: &mut Vec<Interval>,
-    begin_ns: u64,
-    duration_ns: u64,
-    spans: &Spans<'s>,
-) -> Totals<'s> {
-    add_idle_intervals(intervals, begin_ns, begin_ns + duration_ns, &spans.idle);
+/// Divides `ns` equally among the samples within an interval. Without any, a sample near the interval gets it all.
+fn shares<T: Copy>(
+    series: &Series<T>,
+    interval: &Interval,
+    ns: u64,
+) -> impl Iterator<Item = (T, u64)> + use<T> {
+    let first = series.partition_point(|(at_ns, _)| *at_ns < interval.begin_ns);
+    let end = series.partition_point(|(at_ns, _)| *at_ns < interval.end_ns());
+    let mut chosen = series[first..end].to_vec();
 
+    if chosen.is_empty() {
+        let distance = |(at_ns, _): &&(u64, T)| at_ns.abs_diff(interval.begin_ns.midpoint(interval.end_ns()));
+        let neighbours = series.iter().skip(first.saturating_sub(1)).take(2);
+        chosen.extend(neighbours.min_by_key(distance).filter(|nearest| distance(nearest) <= REACH_NS));
+    }
+    let share_ns = ns / chosen.len().max(1) as u64;
+    chosen.into_iter().map(move |(_, shown)| (shown, share_ns))
+}
+
+/// Sums how long each wait and each cause lasted, whether or not it is blamed.
+fn sum_samples<'s>(intervals: &[Interval], samples: &Series<&'s Sample>) -> Totals<'s> {
     let mut totals = Totals::new();
-    for interval in intervals {
-        // The loop below changes `interval`, but every share must be computed from the original times.
-        let measured = interval.clone();
-        let length_ns = measured.times.total();
 
-        for (row, spans) in [(Row::Disk, &spans.disk), (Row::Idle, &spans.idle)] {
-            for span in overlapping(spans, measured.begin_ns, measured.end_ns()) {
-                // An interval records how much time each row took, but not when. So the span gets a proportional share:
-                // if it covers a quarter of the interval, it gets a quarter of the row's time.
-                let overlap_ns = span.end_ns.min(measured.end_ns()) - span.begin_ns.max(measured.begin_ns);
-                let waited_ns = share(measured.times[row], overlap_ns, length_ns);
-                if waited_ns == 0 {
-                    continue;
-                }
-
-                interval.times[row] -= waited_ns;
-                interval.times[span.blocker.kind.row()] += waited_ns;
-                // A blocker that took more than half of the interval becomes the interval's label.
-                if waited_ns > length_ns / 2 {
-                    interval.waited_for = Some(span.blocker.name.clone());
-                }
-
-                let total = totals.entry(span.blocker).or_default();
-                total.waited_ns += waited_ns;
-                // The samples only estimate the length of a wait. Cap the estimate, so that the longest wait never
-                // exceeds the blocker's total.
-                total.longest_ns = total.longest_ns.max(span.sampled_ns.min(total.waited_ns));
+    for (sample, ns) in
+        intervals.iter().flat_map(|interval| shares(samples, interval, interval.times.total()))
+    {
+        let mut counted = HashSet::new();
+        for wait in &sample.waits {
+            let total = totals.entry(key_of(wait)).or_default();
+            total.waits.entry((wait.tid, wait.begin_ns)).or_insert((wait, 0)).1 += ns;
+            if counted.insert(key_of(wait)) {
+                total.cause.lasted_ns += ns;
             }
         }
     }
     totals
 }
 
-/// Adds an idle interval wherever a span overlaps a gap between the intervals.
-///
-/// The timeline omits intervals that are entirely idle. They are needed here, because time can be moved to a blocker's
-/// row only within an interval.
-fn add_idle_intervals(intervals: &mut Vec<Interval>, begin_ns: u64, end_ns: u64, spans: &[Span<'_>]) {
-    // A gap lies before the first interval, between any two intervals, and after the last interval.
-    let gap_begins = [begin_ns].into_iter().chain(intervals.iter().map(Interval::end_ns));
-    let gap_ends = intervals.iter().map(|interval| interval.begin_ns).chain([end_ns]);
-
-    let gaps = gap_begins.zip(gap_ends).filter(|(begin, end)| begin < end);
-
-    let mut added = Vec::new();
-    for (gap_begin_ns, gap_end_ns) in gaps {
-        for span in overlapping(spans, gap_begin_ns, gap_end_ns) {
-            let begin_ns = span.begin_ns.max(gap_begin_ns);
-            let mut times = Times::default();
-            times[Row::Idle] = span.end_ns.min(gap_end_ns) - begin_ns;
-            added.push(Interval::new(begin_ns, times));
+/// Moves the time of each measured row to the rows of the waits that are blamed for it, and returns the sum of the
+/// times. `accept` is told each share, and decides whether it moves. Intervals that remain idle are dropped.
+fn attribute<'s>(
+    intervals: &mut Vec<Interval>,
+    blamed: &[(Row, Vec<(u64, &'s ThreadWait)>)],
+    mut accept: impl FnMut(&'s ThreadWait, u64) -> bool,
+) -> Times {
+    for interval in &mut *intervals {
+        let measured = interval.times;
+        for (state, waits) in blamed.iter().filter(|(state, _)| measured[*state] > 0) {
+            for (wait, ns) in shares(waits, interval, measured[*state]).filter(|(wait, ns)| accept(wait, *ns))
+            {
+                interval.times[*state] -= ns;
+                interval.times[wait.evidence.row] += ns;
+            }
         }
     }
 
-    intervals.append(&mut added);
-    intervals.sort_by_key(|interval| interval.begin_ns);
+    let times = Times::sum(intervals);
+    intervals.retain(|interval| interval.times[Row::Idle] < interval.times.total());
+    times
 }
 
-/// Returns the spans that overlap a period. `spans` must be sorted by time.
-fn overlapping<'a, 's>(
-    spans: &'a [Span<'s>],
-    begin_ns: u64,
-    end_ns: u64,
-) -> impl Iterator<Item = &'a Span<'s>> {
-    let first = spans.partition_point(|span| span.end_ns <= begin_ns);
-    spans[first..].iter().take_while(move |span| span.begin_ns < end_ns)
-}
-
-/// Combines blockers of the same kind and name into one cause. Such blockers differ only in their detail, for example
-/// the file, or the holder of a lock. The cause with the longest total wait comes first.
-fn causes(totals: Totals<'_>) -> Vec<Cause> {
-    // Sort the blockers by their waiting time, so that each cause takes its detail from its longest blocker.
-    let mut totals = Vec::from_iter(totals);
-    totals.sort_by_key(|(_, total)| Reverse(total.waited_ns));
-
-    let mut merged = BTreeMap::new();
-    for (blocker, total) in totals {
-        let cause = merged.entry((blocker.kind, &blocker.name)).or_insert_with(|| Cause {
-            row: blocker.kind.row(),
-            kind: blocker.kind,
-            name: escape_control(&blocker.name),
-            detail: blocker.detail.as_deref().map(escape_control),
-            details: 0,
-            waited_ns: 0,
-            longest_ns: 0,
-            is_indirect: blocker.is_indirect,
-        });
-        // Count the different files or lock holders that this cause combines.
-        cause.details += usize::from(blocker.detail.is_some());
-        cause.waited_ns += total.waited_ns;
-        cause.longest_ns = cause.longest_ns.max(total.longest_ns);
+/// Returns the long waits of single threads, with the longest first. Their times are those of the probes.
+fn long_waits(totals: &Totals<'_>, endings: &Endings, end_ns: u64) -> Vec<LongWait> {
+    let mut waits = Vec::new();
+    for (id, (wait, _)) in totals.values().flat_map(|total| &total.waits) {
+        let ended_ns = endings.get(id).map_or(end_ns, |ending| ending.at_ns.min(end_ns));
+        let duration_ns = ended_ns.saturating_sub(wait.begin_ns);
+        if duration_ns >= LONG_NS {
+            waits.push(LongWait { wait: (*wait).clone(), duration_ns });
+        }
     }
 
-    let mut causes = Vec::from_iter(merged.into_values());
-    causes.sort_by_key(|cause| Reverse(cause.waited_ns));
-    causes.truncate(LISTED_MAX);
+    waits.sort_by_key(|wait| Reverse(wait.duration_ns));
+    waits.truncate(LONG_WAITS_MAX);
+    waits
+}
+
+/// Completes the causes. Those that delayed the start the most come first, and then those that lasted longest.
+fn causes(totals: Totals<'_>, info: &TraceInfo) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for ((row, process, name, _), total) in totals {
+        let details = total.by_time(|wait| wait.evidence.detail.as_deref());
+        let functions = total.by_time(|wait| wait.evidence.kernel_function.as_deref());
+
+        let tensors = total
+            .by_time(|wait| wait.evidence.access.and_then(|(file, range)| tensors::label(info, file, range)));
+
+        causes.push(Cause {
+            row,
+            process: process.to_owned(),
+            name: name.to_owned(),
+            calls: total.by_time(|wait| Some(wait.evidence.call)),
+            detail: details.first().map(ToString::to_string),
+            details: details.len(),
+            tensor: tensors.into_iter().next(),
+            kernel_function: functions.first().map(ToString::to_string),
+            threads: total.by_time(|wait| Some(wait.tid)).len(),
+            count: total.waits.len(),
+            ..total.cause
+        });
+    }
+
+    causes.sort_by_key(|cause| Reverse((cause.waited_ns, cause.lasted_ns)));
+    causes.truncate(CAUSES_MAX);
     causes
+}
+
+impl<'s> Total<'s> {
+    /// Returns the different values of a property of the waits, with the value that has the most time first.
+    fn by_time<T: Ord>(&self, property: impl Fn(&'s ThreadWait) -> Option<T>) -> Vec<T> {
+        let mut sums = BTreeMap::<T, u64>::new();
+        for (wait, ns) in self.waits.values() {
+            if let Some(value) = property(wait) {
+                *sums.entry(value).or_default() += ns;
+            }
+        }
+
+        let mut sums = Vec::from_iter(sums);
+        sums.sort_by_key(|(_, ns)| Reverse(*ns));
+        sums.into_iter().map(|(value, _)| value).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causes::Kind;
-    use crate::samples::{Sample, Suspect};
+    use crate::evidence::Evidence;
 
     const MS: u64 = 1_000_000;
 
@@ -191,36 +214,33 @@ mod tests {
         for (row, ms) in rows {
             times[*row] = ms * MS;
         }
-        Interval::new(begin_ms * MS, times)
+        Interval { begin_ns: begin_ms * MS, times, thread_times: Times::default() }
     }
 
     #[test]
     fn measured_time_goes_to_the_nearest_sample_and_the_rest_stays() {
-        let mut samples = Samples::default();
-        for (ms, row, kind) in [
-            (50, Row::Disk, Some(Kind::Device)),
-            (200, Row::Idle, Some(Kind::Lock)),
-            (400, Row::Idle, Some(Kind::Lock)),
-            (600, Row::Idle, None),
-            (2000, Row::Idle, Some(Kind::Sleep)),
-            (9000, Row::Idle, Some(Kind::Connect)),
-        ] {
-            let suspect =
-                kind.map(|kind| Suspect { pid: 1, blocker: Blocker::new(kind, "a\n"), only_if: None });
-            samples.add(ms * MS, Sample { row, suspects: Vec::from_iter(suspect) });
-        }
-        let wakeups = HashSet::new();
-        let spans =
-            Spans { disk: samples.spans(Row::Disk, &wakeups), idle: samples.spans(Row::Idle, &wakeups) };
-        let mut intervals =
-            vec![interval(0, &[(Row::Disk, 60), (Row::Afterwards, 40)]), interval(1000, &[(Row::Disk, 100)])];
+        let wait = |row| ThreadWait { evidence: Evidence::internal(row, "a"), ..ThreadWait::default() };
+        let [device, lock, idle, sleep, network] =
+            [Row::Device, Row::Lock, Row::Idle, Row::Sleep, Row::Network].map(wait);
+        let blamed = [
+            (Row::Disk, vec![(50 * MS, &device)]),
+            (
+                Row::Idle,
+                vec![(150 * MS, &lock), (250 * MS, &idle), (1500 * MS, &sleep), (9000 * MS, &network)],
+            ),
+        ];
 
-        let causes = causes(attribute(&mut intervals, 0, 3000 * MS, &spans));
+        let mut intervals = vec![
+            interval(0, &[(Row::Disk, 60), (Row::Afterwards, 40)]),
+            interval(100, &[(Row::Idle, 200)]),
+            interval(1000, &[(Row::Disk, 300)]),
+            interval(1300, &[(Row::Idle, 100)]),
+            interval(2000, &[(Row::Idle, 100)]),
+        ];
+        let times = attribute(&mut intervals, &blamed, |_, _| true);
 
-        let times = Times::sum(&intervals, 3000 * MS);
         let rows = [Row::Device, Row::Disk, Row::Lock, Row::Sleep, Row::Network, Row::Idle];
-        assert_eq!(rows.map(|row| times[row] / MS), [60, 100, 400, 500, 0, 1900]);
-        assert_eq!(times.total(), 3000 * MS);
-        assert_eq!(Vec::from_iter(causes.iter().map(Cause::label)), ["in a\\n", "a\\n", "a\\n"]);
+        assert_eq!(rows.map(|row| times[row] / MS), [60, 300, 100, 100, 0, 200]);
+        assert_eq!((times.total(), intervals.len()), (800 * MS, 4));
     }
 }

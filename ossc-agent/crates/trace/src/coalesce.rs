@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::access_pattern::is_contiguous;
+use super::access_pattern::{hull, is_contiguous};
 use ossc_base::{Access, AccessKind, ByteRange, FileId};
 
 /// Longest pause within a line, in nanoseconds. People would perceive a longer pause as two separate accesses.
@@ -36,6 +36,8 @@ pub(super) struct CoalescedAccess {
     pub(super) last_ns: u64,
     /// The number of accesses that were merged.
     pub(super) count: u64,
+    /// The bytes from the lowest to the highest that the accesses [needed](crate::tensors::needed).
+    pub(super) needed: Option<ByteRange>,
     /// The last access's range.
     last: ByteRange,
 }
@@ -56,7 +58,7 @@ pub(super) struct Coalescer {
 
 impl Coalescer {
     /// Adds an access. Its `at_ns` must count from the beginning of the trace.
-    pub(super) fn push(&mut self, access: &Access) {
+    pub(super) fn push(&mut self, access: &Access, needed: Option<ByteRange>) {
         let Access { file, range, kind, pid, tid, at_ns } = *access;
         let line = CoalescedAccess {
             file,
@@ -67,14 +69,15 @@ impl Coalescer {
             first_ns: at_ns,
             last_ns: at_ns,
             count: 1,
+            needed,
             last: range,
         };
         let key = (tid, file, kind);
 
         match self.open.get_mut(&key) {
             Some(open) if open.can_extend(access) => {
-                open.range =
-                    ByteRange::new(open.range.start().min(range.start()), open.range.end().max(range.end()));
+                open.range = hull(open.range, range);
+                open.needed = open.needed.into_iter().chain(needed).reduce(hull);
                 open.last_ns = open.last_ns.max(at_ns);
                 open.count += 1;
                 open.last = range;
@@ -148,7 +151,7 @@ mod tests {
 
     fn lines(accesses: &[Access]) -> Vec<Short> {
         let mut coalescer = Coalescer::default();
-        accesses.iter().for_each(|access| coalescer.push(access));
+        accesses.iter().for_each(|access| coalescer.push(access, None));
         let lines = coalescer.take_finished(u64::MAX);
         assert!(lines.is_sorted_by_key(|line| line.first_ns));
         lines.iter().map(|line| (line.tid, line.range.start(), line.range.end(), line.count)).collect()
@@ -191,11 +194,11 @@ mod tests {
     #[test]
     fn lines_are_told_in_the_order_of_their_first_access() {
         let mut coalescer = Coalescer::default();
-        coalescer.push(&access(0, 1, AccessKind::Read, 0, 10));
-        coalescer.push(&access(1, 2, AccessKind::Read, 0, 10));
-        coalescer.push(&access(2, 2, AccessKind::Read, 50, 60));
+        coalescer.push(&access(0, 1, AccessKind::Read, 0, 10), None);
+        coalescer.push(&access(1, 2, AccessKind::Read, 0, 10), None);
+        coalescer.push(&access(2, 2, AccessKind::Read, 50, 60), None);
         assert_eq!(coalescer.take_finished(3 * MS), [], "thread 1 began first and may go on");
-        coalescer.push(&access(80, 1, AccessKind::Read, 10, 20));
+        coalescer.push(&access(80, 1, AccessKind::Read, 10, 20), None);
         let told = coalescer.take_finished(110 * MS);
         assert_eq!(told, [], "thread 1 goes on; what thread 2 did later waits");
         let told = coalescer.take_finished(200 * MS);

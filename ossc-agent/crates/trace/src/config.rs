@@ -39,15 +39,12 @@ pub struct TraceConfig {
     #[serde(skip)]
     pub output: Option<PathBuf>,
     /// Output format.
-    #[serde(with = "value_name")]
     pub format: Format,
     /// Whether to show a live table instead of lines, which needs a terminal.
     pub top: bool,
     /// How reads are observed.
-    #[serde(with = "value_name")]
     pub reads: ReadProbeMode,
     /// How page faults are observed.
-    #[serde(with = "value_name")]
     pub faults: FaultProbeMode,
 }
 
@@ -59,7 +56,7 @@ impl TraceConfig {
 }
 
 /// Output format of a trace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Format {
     /// Lines of text, printed as the accesses happen
     #[default]
@@ -86,23 +83,5 @@ mod paths_as_bytes {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
         let paths = Vec::<OsString>::deserialize(deserializer)?;
         Ok(paths.into_iter().map(PathBuf::from).collect())
-    }
-}
-
-/// Serializes the value of an option by its name on the command line.
-mod value_name {
-    use clap::ValueEnum;
-    use serde::{Deserialize as _, Deserializer, Serializer, de, ser};
-
-    pub(super) fn serialize<S: Serializer>(value: &impl ValueEnum, serializer: S) -> Result<S::Ok, S::Error> {
-        let value = value.to_possible_value().ok_or_else(|| ser::Error::custom("the value has no name"))?;
-        serializer.serialize_str(value.get_name())
-    }
-
-    pub(super) fn deserialize<'de, T: ValueEnum, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<T, D::Error> {
-        let ignore_case = false;
-        T::from_str(&String::deserialize(deserializer)?, ignore_case).map_err(de::Error::custom)
     }
 }

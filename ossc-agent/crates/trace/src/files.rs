@@ -101,6 +101,11 @@ pub(super) fn collect_files(paths: &[PathBuf], may_appear: bool) -> Result<Vec<T
     if files.is_empty() && !may_appear { Err(Error::NoFiles) } else { Ok(files) }
 }
 
+/// Returns the path by which we reach an absolute path of a process or thread, which may be in a container.
+pub(super) fn as_seen_by(id: u32, path: &Path) -> PathBuf {
+    format!("/proc/{id}/root{}", path.display()).into()
+}
+
 /// Whether `path` is at or below one of `paths`. Symbolic links to folders are followed.
 pub(super) fn is_below(path: &Path, paths: &[PathBuf]) -> bool {
     let resolve =

@@ -29,8 +29,7 @@ pub(super) struct TraceInfo {
     /// ambiguous names.
     pub(super) first_with_leaf: HashMap<String, usize>,
     pub(super) threads: Threads,
-    /// The tensors of each file, in the order of `files`. The list is empty until the trace ends, and may stay shorter
-    /// than `files`.
+    /// The tensors of each file, in the order of `files`. A list is empty until the file's header has been read.
     pub(super) tensors: Vec<Vec<Tensor>>,
     /// When the bytes of each file were downloaded. It is empty until the trace ends.
     pub(super) arrivals: Arrivals,

@@ -168,9 +168,9 @@ fn page_data(plot: &mut Plot, info: &TraceInfo, summary: &Summary) -> Value {
         "threads": threads,
         "files": files,
         "tensors": tensors,
-        // The script expects an array of four elements: the measurements of the program's startup, the sentence that
-        // sums them up, the lines of the table of times, and the advice.
-        "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), advice(start))),
+        // The script expects an array of five elements: the measurements of the program's startup, the sentence that
+        // sums them up, the lines of the table of times, the other waits, and the advice.
+        "start": summary.start.as_ref().map(|start| (start, start.headline(), start.lines(), start.other_waits(), advice(start))),
     })
 }
 
@@ -213,19 +213,19 @@ mod tests {
     use crate::threads::Thread;
     use ossc_base::{Access, ByteRange, FileId};
 
-    fn nobody(pid: u32, tid: u32) -> Thread {
+    fn named(Thread { pid, tid, .. }: Thread) -> Thread {
         Thread { pid, tid, process: "llama-server".into(), name: "worker".into() }
     }
 
     /// The page of a trace of these files.
     fn page(files: Vec<TracedFile>, accesses: impl Iterator<Item = Access>) -> String {
-        let mut recorder = Recorder::new(&files, nobody);
+        let mut recorder = Recorder::new(&files);
         recorder.start(0);
         let mut info = TraceInfo::new(files, "2026-01-01T00:00:00Z".into(), 0);
         let (mut writer, mut out) = (Html::new(&info), Vec::new());
         writer.begin(&info, &mut out).unwrap();
         let mut write = |batch: crate::recorder::Batch| {
-            info.threads.extend(batch.threads.into_iter().map(|thread| (thread.tid, thread)));
+            info.threads.extend(batch.threads.into_iter().map(|thread| (thread.tid, named(thread))));
             batch.accesses.iter().for_each(|line| writer.access(&info, line, &mut Vec::new()).unwrap());
         };
         let mut duration_ns = 0;

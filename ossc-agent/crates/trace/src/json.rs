@@ -21,7 +21,7 @@ use super::threads::Thread;
 use ossc_formats::header::Tensor;
 
 /// Version of the format.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// One line of the output. Each variant is a type of record. Programs that read the output must skip the types that
 /// they do not know.

@@ -14,9 +14,9 @@
 //! An event loop writes the lines in the requested format, and writes a summary at the end. The summary always states
 //! how many events the probes lost, and what cannot be observed on this kernel.
 //!
-//! The [`sampler`] finds out what sleeping threads wait for, such as a lock or a host. At the end, [`attribution`]
-//! divides the measured waiting time among the causes that the sampler found. The module [`advice`] then draws
-//! conclusions from the result.
+//! The [`sampler`] collects the [`evidence`] of each wait: the system call, and the object behind it. At the end,
+//! [`blame`] chooses the waits that delayed the start, and [`attribution`] divides the measured time among them. The
+//! module [`advice`] then names the remedies that ossc has.
 //!
 //! [`readiness`] decides when a start is over. `ossc-agent run` uses it too, to report that its program is ready.
 
@@ -24,12 +24,13 @@ mod access_pattern;
 mod advice;
 mod arrivals;
 mod attribution;
-mod causes;
+mod blame;
 mod channel;
 mod coalesce;
 mod config;
 mod dns;
 mod error;
+mod evidence;
 mod files;
 mod format_writer;
 mod html;
@@ -40,7 +41,6 @@ mod output;
 pub mod pace;
 mod perfetto;
 mod plot;
-mod programs;
 mod range_set;
 pub mod readiness;
 pub mod ready_command;
@@ -57,7 +57,6 @@ mod text;
 mod threads;
 mod timeline;
 mod tracer;
-mod waits;
 mod weights_finder;
 
 pub use config::{Format, TraceConfig};

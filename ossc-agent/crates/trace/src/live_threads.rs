@@ -1,27 +1,25 @@
 //! Tracks the state of each live thread of the traced program.
 //!
-//! eBPF programs report each change of a thread. The module `sampler` periodically examines the resulting states, to
-//! find out what sleeping threads wait for.
-//!
-//! A *helper* is any thread of a process other than its main thread. A sleeping main thread may be waiting for a
-//! helper, so this module also records which helper ended each sleep.
+//! The probes report each change of a thread. The [sampler](crate::sampler) takes snapshots of the resulting states.
+//! For each state that a snapshot has shown, this module also records when it ended, and which thread ended it.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use super::dns;
+use ossc_base::{ByteRange, FileId};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
 /// Maximum number of addresses whose host names are remembered.
 const HOSTS_MAX: usize = 1 << 16;
-/// Maximum number of [`Wakeup`]s that are remembered. That many take about 50 MB.
-const WAKEUPS_MAX: usize = 1 << 20;
-/// How long after its last run a helper still counts as having woken the main thread.
+/// Maximum number of [`Ending`]s that are remembered. That many take about 70 MB.
+const ENDINGS_MAX: usize = 1 << 20;
+/// How long after its last run a thread still counts as the waker of another.
 ///
-/// The wake-up may be reported only after the helper has stopped running.
-const WAKE_DELAY_NS: u64 = 20_000_000;
+/// The probes do not report the waker, and a wake-up on another CPU may come after the waker has gone to sleep.
+const WAKE_DELAY_NS: u64 = 2_000_000;
 
 /// A live thread of the program.
 #[derive(Debug, Clone)]
@@ -39,25 +37,22 @@ pub(super) struct LiveThread {
     pub(super) fault_address: u64,
     /// The host name in its last DNS query.
     pub(super) resolving: Option<Arc<str>>,
-    /// The lock file that the thread opened last, and the result of its attempt to take the lock. `None` once the
-    /// thread has opened another file.
-    lock: Option<(Arc<Path>, Attempt)>,
-    /// The id of the helper that ran most recently, and when it ran. Only a main thread has this field set.
-    last_helper: Option<(u32, u64)>,
-}
-
-/// The fact that a helper thread ended one sleep of its main thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Wakeup {
-    pub(super) helper_tid: u32,
-    /// When the main thread fell asleep.
-    pub(super) slept_ns: u64,
+    /// The file that the thread opened last, if that is a lock or weights, and the result of its attempt to lock it.
+    pub(super) lock: Option<(Arc<Path>, Attempt)>,
+    /// The path of the weights or of the hub's lock that the thread opened last.
+    pub(super) model_path: Option<Arc<Path>>,
+    /// The bytes that it accessed last, unless it has opened a file since.
+    pub(super) access: Option<(FileId, ByteRange)>,
+    /// How long it has waited for the model since its last access.
+    held_ns: u64,
+    /// Whether a snapshot has shown the thread in this state.
+    is_sampled: bool,
 }
 
 /// The result of a thread's last attempt to take a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Attempt {
-    /// The thread has opened the lock file, and no attempt to take the lock has failed since.
+    /// The thread has opened the file, and no attempt to take the lock has failed since.
     NotRefused,
     /// flock(2) found the lock taken.
     Locked,
@@ -65,32 +60,31 @@ pub(super) enum Attempt {
     Exists,
 }
 
-impl LiveThread {
-    /// Returns the lock that the thread has just failed to take. If the thread now sleeps, it is assumed to be waiting
-    /// before it retries that lock.
-    pub(super) fn refused_lock(&self) -> Option<(&Path, Attempt)> {
-        let (path, attempt) = self.lock.as_ref()?;
-        (*attempt != Attempt::NotRefused).then_some((&**path, *attempt))
-    }
-
-    fn set_attempt(&mut self, result: Attempt) {
-        if let Some((_, attempt)) = &mut self.lock {
-            *attempt = result;
-        }
-    }
+/// The end of a wait.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ending {
+    pub(super) at_ns: u64,
+    /// The thread of the program that was running at that moment.
+    pub(super) waker: Option<u32>,
 }
+
+/// The endings of waits, by the thread's id and the beginning of the wait.
+pub(super) type Endings = HashMap<(u32, u64), Ending>;
 
 /// The live threads, and the host names that the program has resolved.
 #[derive(Debug, Default)]
 pub(super) struct LiveThreads {
-    threads: BTreeMap<u32, LiveThread>,
-    pub(super) wakeups: HashSet<Wakeup>,
+    threads: HashMap<u32, LiveThread>,
+    pub(super) endings: Endings,
+    /// The thread that has most recently begun or ceased to run, and when it did so.
+    last_run: (u32, u64),
     hosts: Arc<HashMap<IpAddr, String>>,
 }
 
 /// A copy of [`LiveThreads`]. The sampler examines the copy, so that it does not hold up the recording of events.
 #[derive(Debug)]
 pub(super) struct Snapshot {
+    /// The oldest first.
     pub(super) threads: Vec<LiveThread>,
     pub(super) hosts: Arc<HashMap<IpAddr, String>>,
 }
@@ -104,12 +98,18 @@ impl LiveThreads {
         }
 
         let Some(thread) = self.threads.get_mut(&event.tid) else { return };
-        match &event.step {
-            Step::Faulted(address) => thread.fault_address = *address,
-            Step::OpensLock(path) => thread.lock = Some((path.as_path().into(), Attempt::NotRefused)),
-            Step::LockIsHeld => thread.set_attempt(Attempt::Locked),
-            Step::LockExists => thread.set_attempt(Attempt::Exists),
-            Step::Dns(message) => {
+        match (&event.step, &mut thread.lock) {
+            (Step::Faulted(address), _) => thread.fault_address = *address,
+            (Step::OpensLock(path), lock) => *lock = Some((path.as_path().into(), Attempt::NotRefused)),
+            (Step::OpensModel(path), lock) => {
+                // The probes report a refusal of a hub's lock as the thread's state.
+                *lock = Some((path.as_path().into(), Attempt::NotRefused));
+                thread.model_path = Some(path.as_path().into());
+                thread.access = None;
+            }
+            (Step::LockIsHeld, Some((_, attempt))) => *attempt = Attempt::Locked,
+            (Step::LockExists, Some((_, attempt))) => *attempt = Attempt::Exists,
+            (Step::Dns(message), _) => {
                 let Some(dns::Message { name, addresses }) = dns::parse(message) else { return };
                 thread.resolving = Some(name.as_str().into());
 
@@ -119,25 +119,16 @@ impl LiveThreads {
                 }
             }
             // The thread has taken the lock, or has gone on to other work. So it is not waiting for that lock.
-            _ => thread.lock = None,
+            (_, lock) => (*lock, thread.access) = (None, None),
         }
     }
 
     fn set_state(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64, is_ossc: bool) {
-        if event.tid == event.pid {
-            self.record_wakeup(event.pid, at_ns);
-        } else {
-            self.record_helper(event, state, at_ns);
-        }
-
-        if state == ThreadState::Ended {
-            self.threads.remove(&event.tid);
-            return;
-        }
-
-        let thread = self.threads.entry(event.tid).or_insert(LiveThread {
+        let tid = event.tid;
+        let waker = self.running_at(at_ns).filter(|waker| *waker != tid);
+        let thread = self.threads.entry(tid).or_insert(LiveThread {
             pid: event.pid,
-            tid: event.tid,
+            tid,
             state,
             changed_ns: at_ns,
             begin_ns: at_ns,
@@ -145,41 +136,57 @@ impl LiveThreads {
             fault_address: 0,
             resolving: None,
             lock: None,
-            last_helper: None,
+            model_path: None,
+            access: None,
+            held_ns: 0,
+            is_sampled: false,
         });
+
+        if thread.is_sampled && self.endings.len() < ENDINGS_MAX {
+            self.endings.insert((tid, thread.changed_ns), Ending { at_ns, waker });
+        }
+        // A wait that follows an access is for that access, and the probes report it as a stall.
+        if thread.state == ThreadState::Model && thread.access.is_none() {
+            thread.held_ns += at_ns.saturating_sub(thread.changed_ns);
+        }
+        if !is_ossc && [state, thread.state].contains(&ThreadState::Running) {
+            self.last_run = (tid, at_ns);
+        }
+
         thread.state = state;
         thread.changed_ns = at_ns;
         thread.is_ossc = is_ossc;
-    }
-
-    /// If a helper starts or stops running, stores it as the `last_helper` of its main thread.
-    fn record_helper(&mut self, event: &ThreadEvent, state: ThreadState, at_ns: u64) {
-        let has_run = state == ThreadState::Running || self.is_running(event.tid);
-        if has_run && let Some(main) = self.threads.get_mut(&event.pid) {
-            main.last_helper = Some((event.tid, at_ns));
+        thread.is_sampled = false;
+        if state == ThreadState::Ended {
+            self.threads.remove(&tid);
         }
     }
 
-    /// Handles a change of a main thread's state. If the change ends a sleep, and a helper is running or has just run,
-    /// records that this helper woke the main thread.
-    fn record_wakeup(&mut self, pid: u32, at_ns: u64) {
-        let Some(main) = self.threads.get(&pid) else { return };
-        let Some((helper_tid, ran_ns)) = main.last_helper else { return };
-        if main.state != ThreadState::Asleep || self.wakeups.len() >= WAKEUPS_MAX {
-            return;
-        }
-
-        let has_just_run = at_ns.saturating_sub(ran_ns) <= WAKE_DELAY_NS;
-        if has_just_run || self.is_running(helper_tid) {
-            self.wakeups.insert(Wakeup { helper_tid, slept_ns: main.changed_ns });
-        }
+    /// Records which bytes a thread needs. Returns how long it has waited for the model since its last access.
+    pub(super) fn record_access(&mut self, tid: u32, access: Option<(FileId, ByteRange)>) -> u64 {
+        let Some(thread) = self.threads.get_mut(&tid) else { return 0 };
+        thread.access = access;
+        std::mem::take(&mut thread.held_ns)
     }
 
-    fn is_running(&self, tid: u32) -> bool {
-        self.threads.get(&tid).is_some_and(|thread| thread.state == ThreadState::Running)
+    pub(super) fn model_path_of(&self, tid: u32) -> Option<Arc<Path>> {
+        self.threads.get(&tid)?.model_path.clone()
     }
 
-    pub(super) fn snapshot(&self) -> Snapshot {
-        Snapshot { threads: self.threads.values().cloned().collect(), hosts: Arc::clone(&self.hosts) }
+    /// Returns a thread that is running, or has just run.
+    fn running_at(&self, at_ns: u64) -> Option<u32> {
+        let (tid, ran_ns) = self.last_run;
+        let is_running = self.threads.get(&tid).is_some_and(|thread| thread.state == ThreadState::Running);
+        (is_running || at_ns.saturating_sub(ran_ns) <= WAKE_DELAY_NS).then_some(tid)
+    }
+
+    pub(super) fn snapshot(&mut self) -> Snapshot {
+        for thread in self.threads.values_mut() {
+            thread.is_sampled = true;
+        }
+
+        let mut threads: Vec<_> = self.threads.values().cloned().collect();
+        threads.sort_by_key(|thread| (thread.begin_ns, thread.tid));
+        Snapshot { threads, hosts: Arc::clone(&self.hosts) }
     }
 }

@@ -4,14 +4,18 @@
 //! in batches, and a `FormatWriter` turns them into text, JSON, Perfetto or HTML. At the end comes a *summary* for
 //! people to read. It is either part of the trace, or goes to a second file.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::time::Duration;
 
+use super::coalesce::CoalescedAccess;
 use super::config::{Format, TraceConfig};
 use super::error::Error;
 use super::format_writer::{FormatWriter, TraceInfo};
 use super::recorder::Batch;
 use super::summary::Summary;
+use super::tensors::Headers;
 use super::{html, json, perfetto, text};
 
 /// The output of a running trace: the writer for its format, and the files that receive the trace and the summary.
@@ -24,6 +28,11 @@ pub(super) struct TraceOutput {
     name: String,
     /// Where the summary is written. `None` if the trace itself includes the summary.
     summary_out: Option<BufWriter<File>>,
+    headers: Headers,
+    /// The files whose headers were asked for. `None` if the format's lines name no tensors.
+    asked: Option<HashSet<usize>>,
+    /// The lines that wait for a header.
+    held: Vec<CoalescedAccess>,
 }
 
 impl TraceOutput {
@@ -37,8 +46,18 @@ impl TraceOutput {
     ) -> Result<Self, Error> {
         let format_writer = writer_for(config, &info);
         let out = BufWriter::new(out);
-        let mut output =
-            Self { format_writer, info, out, name, summary_out: summary_out.map(BufWriter::new) };
+        let names_tensors =
+            config.format == Format::Perfetto || (config.format == Format::Text && info.has_paths);
+        let mut output = Self {
+            format_writer,
+            info,
+            out,
+            name,
+            summary_out: summary_out.map(BufWriter::new),
+            headers: Headers::new(),
+            asked: names_tensors.then(HashSet::new),
+            held: Vec::new(),
+        };
 
         output.emit(|writer, info, out| writer.begin(info, out))?;
         Ok(output)
@@ -50,18 +69,45 @@ impl TraceOutput {
         self.info.add_files(batch.files.iter().cloned());
         self.info.threads.extend(batch.threads.iter().map(|thread| (thread.tid, thread.clone())));
 
-        self.emit(|writer, info, out| {
+        self.emit(|writer, _, out| {
             for (index, file) in (first_new_file..).zip(&batch.files) {
                 writer.file(index, file, out)?;
             }
             for thread in &batch.threads {
                 writer.thread(thread, out)?;
             }
-            for line in &batch.accesses {
-                writer.access(info, line, out)?;
-            }
             Ok(())
-        })
+        })?;
+
+        for line in batch.accesses.iter().filter(|line| line.needed.is_some()) {
+            if self.asked.as_mut().is_some_and(|asked| asked.insert(line.file.index())) {
+                self.headers.ask(line.file.index(), &self.info);
+            }
+        }
+        self.held.extend(&batch.accesses);
+        self.write_held(Duration::ZERO)
+    }
+
+    /// Reads the headers that are still missing at the end of the trace, and writes the lines that have waited.
+    pub(super) fn read_headers(&mut self, summary: &Summary) -> Result<(), Error> {
+        self.write_held(Duration::MAX)?;
+
+        for (index, file) in summary.files.iter().enumerate() {
+            if file.touched > 0 && self.info.tensors[index].is_empty() {
+                self.headers.ask(index, &self.info);
+            }
+        }
+        self.write_held(Duration::MAX)
+    }
+
+    /// Writes the lines that are held, if the headers arrive within `patience`.
+    fn write_held(&mut self, patience: Duration) -> Result<(), Error> {
+        if !self.headers.receive(&mut self.info, patience) {
+            return Ok(());
+        }
+
+        let lines = std::mem::take(&mut self.held);
+        self.emit(|writer, info, out| lines.iter().try_for_each(|line| writer.access(info, line, out)))
     }
 
     /// Redraws the live table that the option `--top` shows.

@@ -2,7 +2,7 @@
 //!
 //! The format is described in "Trace Event Format" (Google,
 //! docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU). The key `ph` holds the type of an event:
-//! `M` names a process or a track, `X` is a slice (a bar with a beginning and a duration), and `C` sets a counter. A
+//! `M` names a process or a track, and `X` is a slice (a bar with a beginning and a duration). A
 //! track is a horizontal lane in the viewer, which the format identifies by a thread id.
 //!
 //! A trace records which bytes of which files a program accesses. Consecutive accesses are merged into one
@@ -10,11 +10,10 @@
 //! lines of one thread do overlap if the thread reads two files at a time. Such a thread gets additional tracks, with
 //! made-up thread ids.
 //!
-//! Each process also gets a counter of the bytes that it has read or accessed by page faults. A further track shows
-//! where the process spent its startup time. That time is divided into categories such as "idle", each of which is a
-//! [`Row`].
+//! A further track of each thread has its long waits. Each process has a track that shows where it spent its startup
+//! time, by [`Row`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 
 use serde_json::{Value, json};
@@ -23,9 +22,10 @@ use super::advice::advice;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::rows::{Interval, Row};
+use super::start::LongWait;
 use super::summary::Summary;
+use super::tensors;
 use super::threads::Thread;
-use ossc_base::AccessKind;
 
 /// The distance between the ids of a thread's tracks. The first track uses the thread's own id.
 ///
@@ -36,6 +36,8 @@ const TRACK_ID_STRIDE: u64 = 1 << 22;
 ///
 /// The factor leaves room below this base for 255 tracks of each thread.
 const STARTUP_TRACK_BASE: u64 = 255 * TRACK_ID_STRIDE;
+/// The base for the ids of the tracks that show waits. A thread's track has this id plus the thread's id.
+const WAITS_TRACK_BASE: u64 = STARTUP_TRACK_BASE + TRACK_ID_STRIDE;
 
 /// Writes a trace as Chrome trace events, each on a line.
 #[derive(Debug, Default)]
@@ -44,15 +46,6 @@ pub(super) struct Perfetto {
     has_events: bool,
     /// For each thread id, the time in nanoseconds at which the last slice on each of its tracks ends.
     tracks: HashMap<u32, Vec<u64>>,
-    /// The counters of each process, by pid. A process has an entry once its name has been written.
-    bytes: HashMap<u32, ByteCounts>,
-}
-
-/// The values of a process's counter track.
-#[derive(Debug, Default)]
-struct ByteCounts {
-    read: u64,
-    faulted: u64,
 }
 
 /// The track on which a line is drawn.
@@ -72,10 +65,18 @@ impl Perfetto {
         Ok(())
     }
 
+    /// Names a process, or the track `tid` of a process.
+    fn write_name(&mut self, pid: u32, tid: Option<u64>, name: &str, out: &mut dyn Write) -> io::Result<()> {
+        let kind = if tid.is_some() { "thread_name" } else { "process_name" };
+        self.write(
+            &json!({"ph": "M", "name": kind, "pid": pid, "tid": tid.unwrap_or(0), "args": {"name": name}}),
+            out,
+        )
+    }
+
     /// Writes the track that shows where a process spent its startup time.
     ///
-    /// Each interval becomes a slice, named after the category that took most of the interval. If the process was
-    /// waiting for something known, the name also includes that cause.
+    /// Each interval becomes a slice, named after the category that took most of the interval.
     fn write_startup_track(
         &mut self,
         pid: u32,
@@ -84,29 +85,47 @@ impl Perfetto {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         let tid = STARTUP_TRACK_BASE + u64::from(pid);
-        self.write(&json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": name}}), out)?;
-        self.write(
-            &json!({"ph": "M", "name": "thread_name", "pid": pid, "tid": tid, "args": {"name": "start"}}),
-            out,
-        )?;
+        self.write_name(pid, None, name, out)?;
+        self.write_name(pid, Some(tid), "start", out)?;
 
-        for Interval { begin_ns, times, waited_for } in intervals {
+        for Interval { begin_ns, times, .. } in intervals {
             let row = Row::ALL.into_iter().max_by_key(|row| times[*row]).unwrap_or(Row::Idle);
-            let name = match waited_for {
-                Some(cause) => format!("{}: {cause}", row.label()),
-                None => row.label().to_owned(),
-            };
             let ts = microseconds(*begin_ns);
             let dur = microseconds(times.total());
             let slice = json!({
                 "ph": "X",
-                "name": name,
+                "name": row.label(),
                 "cat": "start",
                 "pid": pid,
                 "tid": tid,
                 "ts": ts,
                 "dur": dur,
                 "args": times,
+            });
+            self.write(&slice, out)?;
+        }
+        Ok(())
+    }
+
+    /// Writes each long wait as a slice, on a track of its thread.
+    fn write_waits(&mut self, waits: &[LongWait], out: &mut dyn Write) -> io::Result<()> {
+        let mut named = HashSet::new();
+
+        for LongWait { wait, duration_ns } in waits {
+            let track = WAITS_TRACK_BASE + u64::from(wait.tid);
+            if named.insert(track) {
+                self.write_name(wait.pid, Some(track), &format!("waits of {}", wait.tid), out)?;
+            }
+
+            let slice = json!({
+                "ph": "X",
+                "name": format!("{} {}", wait.evidence.call, wait.evidence.name).trim(),
+                "cat": "wait",
+                "pid": wait.pid,
+                "tid": track,
+                "ts": microseconds(wait.begin_ns),
+                "dur": microseconds(*duration_ns),
+                "args": wait.evidence,
             });
             self.write(&slice, out)?;
         }
@@ -137,29 +156,21 @@ impl FormatWriter for Perfetto {
     }
 
     fn thread(&mut self, thread: &Thread, out: &mut dyn Write) -> io::Result<()> {
-        let Thread { pid, process, .. } = thread;
-        if !self.bytes.contains_key(pid) {
-            self.bytes.insert(*pid, ByteCounts::default());
-            let name = json!({"ph": "M", "name": "process_name", "pid": pid, "args": {"name": process}});
-            self.write(&name, out)?;
-        }
-        Ok(())
+        self.write_name(thread.pid, None, &thread.process, out)
     }
 
     fn access(&mut self, info: &TraceInfo, line: &CoalescedAccess, out: &mut dyn Write) -> io::Result<()> {
         let Track { id: track, is_new } = self.reserve_track(line);
         if is_new {
             let name = info.threads.get(&line.tid).map_or("", |thread| thread.name.as_str());
-            let name = format!("{name} {}", line.tid);
-            let args = json!({"name": name});
-            let event =
-                json!({"ph": "M", "name": "thread_name", "pid": line.pid, "tid": track, "args": args});
-            self.write(&event, out)?;
+            self.write_name(line.pid, Some(track), &format!("{name} {}", line.tid), out)?;
         }
 
+        let file = info.name(line.file);
+        let tensors = line.needed.and_then(|needed| tensors::label(info, line.file, needed));
         let slice = json!({
             "ph": "X",
-            "name": info.name(line.file),
+            "name": tensors.as_deref().unwrap_or(file),
             "cat": kind_name(line.kind),
             "pid": line.pid,
             "tid": track,
@@ -167,6 +178,7 @@ impl FormatWriter for Perfetto {
             // The viewer would draw a slice of length 0 as a mere arrow.
             "dur": microseconds(line.last_ns.saturating_sub(line.first_ns).max(1)),
             "args": {
+                "file": file,
                 "kind": kind_name(line.kind),
                 "start": line.range.start(),
                 "end": line.range.end(),
@@ -174,17 +186,7 @@ impl FormatWriter for Perfetto {
                 "count": line.count,
             },
         });
-        self.write(&slice, out)?;
-
-        let ByteCounts { read, faulted } = self.bytes.entry(line.pid).or_default();
-        match line.kind {
-            AccessKind::Read => *read = read.saturating_add(line.range.len()),
-            AccessKind::Fault => *faulted = faulted.saturating_add(line.range.len()),
-            AccessKind::Open | AccessKind::Map | AccessKind::Remap | AccessKind::Unmap => return Ok(()),
-        }
-        let args = json!({"read": read, "faulted in": faulted});
-        let ts = microseconds(line.last_ns);
-        self.write(&json!({"ph": "C", "name": "bytes", "pid": line.pid, "ts": ts, "args": args}), out)
+        self.write(&slice, out)
     }
 
     fn end(&mut self, _info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
@@ -197,9 +199,11 @@ impl FormatWriter for Perfetto {
                 self.write_startup_track(process.pid, &process.name, &process.intervals, out)?;
             }
 
+            self.write_waits(&start.thread_waits, out)?;
+
             metadata["start"] = json!({
                 "duration_ns": start.duration_ns, "end": start.end, "rows_ns": start.times, "python": start.python,
-                "waits": start.waits, "causes": start.causes, "programs": start.programs, "advice": advice(start),
+                "causes": start.causes, "advice": advice(start),
             });
         }
 
@@ -217,7 +221,7 @@ mod tests {
     use super::*;
     use crate::coalesce::Coalescer;
     use crate::files::TracedFile;
-    use ossc_base::{Access, ByteRange, FileId};
+    use ossc_base::{Access, AccessKind, ByteRange, FileId};
 
     #[test]
     fn it_is_json_with_named_tracks_on_which_no_slices_overlap() {
@@ -233,7 +237,7 @@ mod tests {
             for file in 0..2 {
                 let range = ByteRange::new(at * 10, at * 10 + 10);
                 let (kind, at_ns) = (AccessKind::Read, at * 1000 + u64::from(file));
-                coalescer.push(&Access { file: FileId(file), range, kind, pid: 7, tid: 8, at_ns });
+                coalescer.push(&Access { file: FileId(file), range, kind, pid: 7, tid: 8, at_ns }, None);
             }
         }
         let (mut writer, mut out) = (Perfetto::default(), Vec::new());
@@ -243,7 +247,7 @@ mod tests {
             .take_finished(u64::MAX)
             .iter()
             .for_each(|line| writer.access(&info, line, &mut out).unwrap());
-        let summary = crate::recorder::Recorder::new(&info.files, |_, _| unreachable!()).summary();
+        let summary = crate::recorder::Recorder::new(&info.files).summary();
         writer.end(&info, &summary, &mut out).unwrap();
 
         let trace: Value = serde_json::from_slice(&out).unwrap();
@@ -254,6 +258,5 @@ mod tests {
             of("X").iter().map(|slice| (slice["name"].clone(), slice["tid"].clone())).collect();
         assert_eq!(slices, [(json!("a"), json!(8)), (json!("b"), json!(8 + TRACK_ID_STRIDE))]);
         assert_eq!(of("X")[0]["dur"], json!(9.0));
-        assert_eq!(of("C").last().unwrap()["args"]["read"], json!(200));
     }
 }

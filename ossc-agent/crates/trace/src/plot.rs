@@ -11,8 +11,8 @@
 //! The bins are enlarged until few enough marks remain. The initial bins are smaller than a pixel, so the first merge
 //! loses only details that would be visible after zooming in.
 
+use super::access_pattern::hull;
 use super::coalesce::CoalescedAccess;
-use ossc_base::ByteRange;
 
 /// Maximum number of marks on a page. With about 40 bytes each, a page stays near a megabyte.
 const MARKS_MAX: usize = 30_000;
@@ -147,7 +147,7 @@ impl PlotMark {
 
         merged.first_ns = merged.first_ns.min(added.first_ns);
         merged.last_ns = merged.last_ns.max(added.last_ns);
-        merged.range = ByteRange::new(merged.range.start(), merged.range.end().max(added.range.end()));
+        merged.range = hull(merged.range, added.range);
         merged.count = merged.count.saturating_add(added.count);
     }
 }
@@ -156,6 +156,7 @@ impl PlotMark {
 mod tests {
     use super::*;
     use crate::coalesce::Coalescer;
+    use ossc_base::ByteRange;
     use ossc_base::{Access, AccessKind, FileId};
 
     const GIB: u64 = 1 << 30;
@@ -167,7 +168,10 @@ mod tests {
         for (at, (file, tid, start, length)) in accesses.enumerate() {
             let at_ns = at as u64 * 1_000_000;
             let range = ByteRange::new(start, start + length);
-            coalescer.push(&Access { file: FileId(file), range, kind: AccessKind::Read, pid: 1, tid, at_ns });
+            coalescer.push(
+                &Access { file: FileId(file), range, kind: AccessKind::Read, pid: 1, tid, at_ns },
+                None,
+            );
             coalescer.take_finished(at_ns).iter().for_each(|line| plot.add(line));
         }
         coalescer.take_finished(u64::MAX).iter().for_each(|line| plot.add(line));
@@ -219,7 +223,7 @@ mod tests {
                 let mut coalescer = Coalescer::default();
                 let range = ByteRange::new(u64::from(n), u64::from(n) + 1);
                 let (file, kind) = (FileId(n % 15), AccessKind::Read);
-                coalescer.push(&Access { file, range, kind, pid: 1, tid: n % 4, at_ns: n.into() });
+                coalescer.push(&Access { file, range, kind, pid: 1, tid: n % 4, at_ns: n.into() }, None);
                 coalescer.take_finished(u64::MAX)[0]
             });
         }

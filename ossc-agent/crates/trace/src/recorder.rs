@@ -6,7 +6,7 @@
 //! file to the traced files.
 //!
 //! The probes also report the *steps* of a thread, such as falling asleep or opening a file. The recorder passes the
-//! steps to [`Timeline`] and [`Waits`], which account for the program's startup time.
+//! steps to [`Timeline`] and [`LiveThreads`], which account for the program's startup time.
 //!
 //! The thread that receives the probes' events calls [`Recorder::record`], and the event loop takes the finished lines.
 //! The recorder has no lock of its own, so the caller wraps it in a mutex.
@@ -20,13 +20,13 @@ use std::path::{Path, PathBuf};
 
 use super::coalesce::{CoalescedAccess, Coalescer};
 use super::files::{self, TracedFile};
+use super::format_writer::TraceInfo;
 use super::live_threads::{LiveThreads, Snapshot};
-use super::samples::{Sample, Samples};
+use super::samples::Samples;
 use super::summary::{FileCounts, Summary};
 use super::threads::{Thread, Threads};
 use super::timeline::Timeline;
-use super::waits::Waits;
-use super::{attribution, programs};
+use super::{attribution, tensors};
 use ossc_base::{Access, AccessKind, FileId};
 use ossc_bpf::{Stall, Step, ThreadEvent};
 use ossc_sys::anonymous_file::PATH_IN_PROC;
@@ -43,7 +43,7 @@ const HEADER_BYTES: u64 = 32 << 20;
 const IN_MEMORY_PREFIX: &str = PATH_IN_PROC.split_at("/".len()).1;
 
 /// Counts accesses and merges them into lines.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Recorder {
     /// `CLOCK_MONOTONIC` when the trace began. `None` until then.
     start_ns: Option<u64>,
@@ -63,14 +63,14 @@ pub(super) struct Recorder {
     /// The paths that the user asked to trace. Unless the list is empty, weights outside these paths are ignored.
     pub(super) paths: Vec<PathBuf>,
     pub(super) timeline: Timeline,
-    pub(super) waits: Waits,
     pub(super) samples: Samples,
-    live_threads: LiveThreads,
+    pub(super) live_threads: LiveThreads,
+    /// For each thread, the byte that it touched in its last page fault.
+    pub(super) touches: HashMap<u32, u64>,
     threads: Threads,
     /// Threads that were first seen since the last batch.
     new_threads: Vec<Thread>,
     coalescer: Coalescer,
-    resolve_thread: fn(u32, u32) -> Thread,
     accesses: u64,
     /// The number of accesses that appear in no line, because [`MAX_PENDING`] was reached.
     left_out: u64,
@@ -88,28 +88,9 @@ pub(super) struct Batch {
 }
 
 impl Recorder {
-    /// Creates a recorder for these files. `resolve_thread` takes a pid and a thread id, and looks up their names.
-    pub(super) fn new(files: &[TracedFile], resolve_thread: fn(u32, u32) -> Thread) -> Self {
-        let mut recorder = Self {
-            start_ns: None,
-            files: Vec::new(),
-            by_suffix: HashMap::new(),
-            reported_files: files.len(),
-            weights: HashMap::new(),
-            in_memory: HashMap::new(),
-            paths: Vec::new(),
-            timeline: Timeline::default(),
-            waits: Waits::default(),
-            samples: Samples::default(),
-            live_threads: LiveThreads::default(),
-            threads: Threads::new(),
-            new_threads: Vec::new(),
-            coalescer: Coalescer::default(),
-            resolve_thread,
-            accesses: 0,
-            left_out: 0,
-        };
-
+    /// Creates a recorder for these files.
+    pub(super) fn new(files: &[TracedFile]) -> Self {
+        let mut recorder = Self { reported_files: files.len(), ..Self::default() };
         for file in files {
             recorder.add_file(file.clone());
         }
@@ -143,6 +124,9 @@ impl Recorder {
         let id = weights_id.unwrap_or(access.file);
         let Some((file, counts)) = self.files.get_mut(id.index()) else { return };
         let at_ns = access.at_ns.saturating_sub(start_ns);
+        let needed = tensors::needed(&access, self.touches.get(&access.tid).copied())
+            .map(|range| range.clip(file.size));
+        let needed = needed.filter(|range| !range.is_empty());
         let access = Access { file: id, range: access.range.clip(file.size), at_ns, ..access };
 
         if !self.timeline.is_ossc(access.pid) {
@@ -153,7 +137,7 @@ impl Recorder {
                 self.timeline.access_weights(at_ns);
             }
 
-            let waited_ns = self.waits.access(&access);
+            let waited_ns = self.live_threads.record_access(access.tid, needed.map(|range| (id, range)));
             // Only the wait of an open is recorded here. The probes measure the waits of other calls, and report them
             // to `record_stall`.
             if waited_ns > 0 && access.kind == AccessKind::Open {
@@ -166,15 +150,15 @@ impl Recorder {
         }
 
         self.accesses += 1;
-        counts.record(&access);
+        counts.record(&access, needed);
         self.threads.entry(access.tid).or_insert_with(|| {
-            let thread = (self.resolve_thread)(access.pid, access.tid);
+            let thread = resolve_thread(access.pid, access.tid);
             self.new_threads.push(thread.clone());
             thread
         });
 
         if self.coalescer.finished_count() < MAX_PENDING {
-            self.coalescer.push(&access);
+            self.coalescer.push(&access, needed);
         } else {
             self.left_out += 1;
         }
@@ -188,21 +172,14 @@ impl Recorder {
 
         let is_ossc = self.timeline.is_ossc(event.pid);
         self.live_threads.record(event, at_ns, is_ossc);
-        // `Waits` gets all steps of the program. Of ossc's own steps, it gets only the opens of model files, whose
-        // paths `path_of` returns below.
-        if !is_ossc || matches!(event.step, Step::OpensModel(_)) {
-            // Tell `Waits` whether the program's startup is already over.
-            self.waits.is_closed = !self.timeline.is_running_at(at_ns);
-            self.waits.record(event.tid, &event.step, at_ns);
-        }
 
         if let Step::FoundWeights(id, size) = event.step
-            && let Some(opened) = self.waits.path_of(event.tid).cloned()
+            && let Some(opened) = self.live_threads.model_path_of(event.tid)
         {
             if !is_ossc {
                 self.add_weights(event.pid, id, &opened, size);
             } else if opened.starts_with(IN_MEMORY_PREFIX) {
-                self.in_memory.insert(id, (opened, size));
+                self.in_memory.insert(id, (opened.to_path_buf(), size));
             }
         }
     }
@@ -267,23 +244,19 @@ impl Recorder {
     }
 
     /// Returns the threads whose waits the sampler should examine, or `None` once the program's start has ended.
-    pub(super) fn live_threads(&self) -> Option<Snapshot> {
+    pub(super) fn live_threads(&mut self) -> Option<Snapshot> {
         self.timeline.is_starting().then(|| self.live_threads.snapshot())
     }
 
-    /// Records what the program waited for at this `CLOCK_MONOTONIC` time.
-    pub(super) fn record_sample(&mut self, at_ns: u64, sample: Sample) {
-        if let Some(start_ns) = self.start_ns {
-            self.samples.add(at_ns.saturating_sub(start_ns), sample);
-        }
-    }
-
-    /// Completes `summary.start`, the explanation of the startup time. Adds the causes of the waits, and groups
-    /// short-lived processes by program. Causes that could not be observed are listed as blind spots.
-    pub(super) fn explain(&self, summary: &mut Summary) {
+    /// Completes `summary.start`, the explanation of the startup time. Adds the causes of the waits.
+    /// Causes that could not be observed are listed as blind spots.
+    pub(super) fn explain(&self, summary: &mut Summary, info: &TraceInfo) {
         let Some(start) = &mut summary.start else { return };
-        attribution::name_waits(start, &self.samples, &self.live_threads.wakeups);
-        start.programs = programs::group(start);
+        attribution::name_waits(start, &self.samples.all, &self.live_threads.endings, info);
+        for process in &mut start.processes {
+            process.sum_threads();
+            process.usage = self.samples.usage_of(process.pid);
+        }
 
         // The page cache has room for the accessed bytes if they fit in the available memory, and no sample found the
         // memory full.
@@ -295,12 +268,6 @@ impl Recorder {
             summary
                 .blind_spots
                 .push(format!("the names of waits, most of which count as idle (/proc: {reason})"));
-        }
-        if self.samples.lacks_refault_counter {
-            let reason = "this kernel does not count refaults in cgroup v1";
-            summary
-                .blind_spots
-                .push(format!("whether the memory limit caused the reads (memory.stat: {reason})"));
         }
     }
 
@@ -337,15 +304,12 @@ impl Recorder {
     pub(super) fn summary(&self) -> Summary {
         let pids: BTreeSet<_> = self.threads.values().map(|thread| thread.pid).collect();
         Summary {
-            duration_ns: 0,
             files: self.files.iter().map(|(_, counts)| counts.summary()).collect(),
             processes: pids.len(),
             threads: self.threads.len(),
             accesses: self.accesses,
-            dropped: 0,
             accesses_left_out: self.left_out,
-            blind_spots: Vec::new(),
-            start: None,
+            ..Summary::default()
         }
     }
 }
@@ -354,7 +318,7 @@ impl Recorder {
 ///
 /// This function is called at a thread's first access, because the thread may have exited by the time that its name is
 /// printed.
-pub(super) fn resolve_thread(pid: u32, tid: u32) -> Thread {
+fn resolve_thread(pid: u32, tid: u32) -> Thread {
     let name = |id| procfs::name_of(id).unwrap_or_default();
     Thread { pid, tid, process: name(pid), name: name(tid) }
 }
@@ -364,14 +328,10 @@ mod tests {
     use super::*;
     use ossc_base::ByteRange;
 
-    fn nobody(pid: u32, tid: u32) -> Thread {
-        Thread { pid, tid, process: String::new(), name: String::new() }
-    }
-
     #[test]
     fn accesses_are_clipped_counted_and_told() {
         let files = [TracedFile { path: "a".into(), size: 100, through_process: None }];
-        let mut recorder = Recorder::new(&files, nobody);
+        let mut recorder = Recorder::new(&files);
         recorder.start(1000);
         let access = |file, start, end, at_ns| Access {
             file: FileId(file),
@@ -390,7 +350,7 @@ mod tests {
         let [line] = batch.accesses[..] else { panic!("{batch:?}") };
         assert_eq!((line.range, line.count), (ByteRange::new(0, 100), 3));
         assert_eq!((line.first_ns, line.last_ns), (10, 30));
-        assert_eq!(batch.threads, [nobody(7, 8)]);
+        assert_eq!(Vec::from_iter(batch.threads.iter().map(|thread| (thread.pid, thread.tid))), [(7, 8)]);
         let counts = recorder.summary();
         assert_eq!((counts.accesses, counts.processes, counts.threads), (3, 1, 1));
         assert_eq!((counts.files[0].touched, counts.files[0].reads), (100, 3));
@@ -399,12 +359,13 @@ mod tests {
 
     #[test]
     fn a_file_in_memory_that_ossc_has_mapped_first_is_the_programs_file() {
-        let mut recorder = Recorder::new(&[], nobody);
+        let mut recorder = Recorder::new(&[]);
         recorder.start(0);
         for (pid, step) in [
             (1, Step::State(ossc_bpf::ThreadState::Running, *b"ossc-agent\0\0\0\0\0\0")),
             (1, Step::OpensModel("memfd:ossc-model/a.gguf".into())),
             (1, Step::FoundWeights(FileId(70), 100)),
+            (2, Step::State(ossc_bpf::ThreadState::Running, [0; 16])),
             (2, Step::OpensModel("/model/a.gguf".into())),
             (2, Step::FoundWeights(FileId(80), 100)),
         ] {

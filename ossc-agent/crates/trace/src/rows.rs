@@ -8,7 +8,7 @@ use std::ops::{Index, IndexMut};
 use serde::{Serialize, Serializer};
 
 /// A category of startup time. [`Self::label`] says what each variant means.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Row {
     Model,
@@ -17,6 +17,8 @@ pub(super) enum Row {
     Network,
     Lock,
     Device,
+    Pipe,
+    Kernel,
     Child,
     Sleep,
     Processor,
@@ -24,18 +26,21 @@ pub(super) enum Row {
     BeforeWeights,
     /// Computing, after that first access.
     Afterwards,
+    #[default]
     Idle,
 }
 
 impl Row {
     /// All rows, in the order of their declaration.
-    pub(super) const ALL: [Self; 12] = [
+    pub(super) const ALL: [Self; 14] = [
         Self::Model,
         Self::Disk,
         Self::Memory,
         Self::Network,
         Self::Lock,
         Self::Device,
+        Self::Pipe,
+        Self::Kernel,
         Self::Child,
         Self::Sleep,
         Self::Processor,
@@ -46,8 +51,8 @@ impl Row {
 
     /// The rows that are measured directly from the states of threads.
     ///
-    /// The other rows come from samples of what sleeping threads wait for. If a sample shows a more specific cause,
-    /// time moves from `Disk` or `Idle` to the row of that cause.
+    /// The other rows come from samples of what sleeping threads wait for. If a sample shows the object of a wait,
+    /// time moves from the measured row to the row for that kind of object.
     pub(super) const MEASURED: [Self; 6] =
         [Self::Model, Self::Disk, Self::Processor, Self::BeforeWeights, Self::Afterwards, Self::Idle];
 
@@ -60,6 +65,8 @@ impl Row {
             Self::Network => "waiting for the network",
             Self::Lock => "waiting for a lock",
             Self::Device => "waiting for a device",
+            Self::Pipe => "waiting for a pipe",
+            Self::Kernel => "held by the kernel",
             Self::Child => "waiting for a child process",
             Self::Sleep => "sleeping",
             Self::Processor => "waiting for a CPU",
@@ -90,14 +97,12 @@ impl Times {
         }
     }
 
-    /// Adds up the times of these intervals. The part of `duration_ns` that the intervals do not cover counts as idle.
-    pub(super) fn sum(intervals: &[Interval], duration_ns: u64) -> Self {
+    /// Adds up the times of these intervals.
+    pub(super) fn sum(intervals: &[Interval]) -> Self {
         let mut sum = Self::default();
         for interval in intervals {
             sum.add(&interval.times);
         }
-
-        sum[Row::Idle] += duration_ns.saturating_sub(sum.total());
         sum
     }
 }
@@ -128,16 +133,12 @@ pub(super) struct Interval {
     pub(super) begin_ns: u64,
     #[serde(rename = "rows_ns")]
     pub(super) times: Times,
-    /// What the program waited for, if one cause accounts for more than half of the interval.
+    /// The time of each thread that runs or waits for a CPU, summed over these threads.
     #[serde(skip)]
-    pub(super) waited_for: Option<String>,
+    pub(super) thread_times: Times,
 }
 
 impl Interval {
-    pub(super) fn new(begin_ns: u64, times: Times) -> Self {
-        Self { begin_ns, times, waited_for: None }
-    }
-
     pub(super) fn end_ns(&self) -> u64 {
         self.begin_ns + self.times.total()
     }

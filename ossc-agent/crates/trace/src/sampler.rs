@@ -1,39 +1,36 @@
-//! Samples what the sleeping threads of a program wait for.
+//! Samples what the threads of a program wait for.
 //!
-//! `ossc-agent trace` explains why a program is slow to start. Its [probes](ossc_bpf) measure how long threads sleep,
-//! but not why. So a separate thread, the sampler, takes a sample about every 10 ms. It reads the current system call
-//! of each sleeping thread from /proc, and follows the call's arguments to a file, a socket or a process. There it
-//! finds the thread's blocker.
+//! The [probes](ossc_bpf) measure how long threads wait, but not why. So a separate thread, the sampler, takes a sample
+//! about every 10 ms. It reads the current system call of each sleeping thread from /proc, and follows the call's
+//! arguments to a file, a socket or a process. The result is the [`Evidence`](crate::evidence::Evidence) of that wait.
 //!
 //! A thread that has not woken since the last sample is not examined again. A single short wait may be missed, but
 //! frequent short waits are hit in proportion to their total time.
 //!
-//! The sampler never accesses a FUSE mount or a network share, because either may hang. Even some files in /proc can
-//! block for as long as the traced program is blocked. Therefore no other thread waits for the sampler, and the sampler
-//! holds no lock while it reads.
+//! The sampler asks no FUSE server and no network share, because either may hang. Even some files in /proc can block
+//! for as long as the traced program is blocked. Therefore no other thread waits for the sampler, and the sampler holds
+//! no lock while it reads.
 
 mod call;
-mod children;
-mod choice;
 mod examine;
-mod locks;
-mod memory;
+mod files;
+mod holders;
+mod limits;
 mod sockets;
-mod storage;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use self::choice::{Examined, Wait};
-use self::examine::{Examiner, Sleep};
-use self::memory::MemoryWatch;
-use super::live_threads::{LiveThread, Snapshot};
+use self::examine::{Cache, Examiner};
+use self::limits::Limits;
+use super::live_threads::Snapshot;
 use super::recorder::Recorder;
 use super::rows::Row;
-use super::samples::{Sample, Suspect};
+use super::samples::{Sample, ThreadWait, Usage};
 use ossc_base::lock;
+use ossc_base::text::escape_control;
 use ossc_bpf::ThreadState;
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::{privileges, procfs};
@@ -43,16 +40,23 @@ use ossc_sys::{privileges, procfs};
 const PAUSE_FACTOR: u32 = 50;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// A pause also lasts at least the elapsed time divided by this number. An hour then has at most 12,400 samples.
+const PAUSE_DIVISOR: u32 = 2000;
+/// Maximum number of threads in a sample that wait for a CPU. Examining more would add to their wait.
+const QUEUED_MAX: usize = 8;
+/// The unit of CPU times in /proc (`USER_HZ`).
+const TICK_NS: u64 = 10_000_000;
 
 /// Starts the sampler, which runs until the recorder is dropped or the program's startup is over. If the sampler cannot
-/// work on this machine, the reason is stored for the summary.
-pub(super) fn start(recorder: &Arc<Mutex<Recorder>>) {
-    if let Err(reason) = spawn(recorder) {
+/// work on this machine, the reason is stored for the summary. `start_ns` is the `CLOCK_MONOTONIC` time at which the
+/// trace began.
+pub(super) fn start(recorder: &Arc<Mutex<Recorder>>, start_ns: u64) {
+    if let Err(reason) = spawn(recorder, start_ns) {
         lock(recorder).samples.why_missing = Some(reason);
     }
 }
 
-fn spawn(recorder: &Arc<Mutex<Recorder>>) -> Result<(), String> {
+fn spawn(recorder: &Arc<Mutex<Recorder>>, start_ns: u64) -> Result<(), String> {
     if !procfs::is_initial_pid_namespace() {
         return Err("the agent runs in its own pid namespace".into());
     }
@@ -64,91 +68,99 @@ fn spawn(recorder: &Arc<Mutex<Recorder>>) -> Result<(), String> {
     }
 
     let recorder = Arc::downgrade(recorder);
-    let spawned = privileges::spawn("ossc-sampler", privileges::caller_inspection(), move || run(&recorder));
+    let spawned =
+        privileges::spawn("ossc-sampler", privileges::caller_inspection(), move || run(&recorder, start_ns));
     spawned.map(drop).map_err(|error| format!("cannot start a thread: {error}"))
 }
 
-fn run(recorder: &Weak<Mutex<Recorder>>) {
+fn run(recorder: &Weak<Mutex<Recorder>>, start_ns: u64) {
     let mut sampler = Sampler::default();
 
     while let Some(recorder) = recorder.upgrade() {
         let Some(snapshot) = lock(&recorder).live_threads() else { return };
 
         let began = Instant::now();
-        let at_ns = monotonic_ns();
-        if let Some(sample) = sampler.sample(&snapshot) {
-            let mut recorder = lock(&recorder);
-            recorder.record_sample(at_ns, sample);
-            recorder.samples.was_memory_full = sampler.memory.was_full;
-            recorder.samples.lacks_refault_counter = sampler.memory.lacks_counter;
+        let at_ns = monotonic_ns().saturating_sub(start_ns);
+        let (sample, usage) = sampler.sample(&snapshot, at_ns);
+        {
+            let samples = &mut lock(&recorder).samples;
+            samples.add(sample, usage);
+            samples.was_memory_full = sampler.limits.was_memory_full;
         }
 
         // Do not keep the recorder alive during the pause.
         drop(recorder);
-        thread::sleep((began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
+        let pause = (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX);
+        thread::sleep(pause.max(Duration::from_nanos(at_ns) / PAUSE_DIVISOR));
     }
 }
 
 /// What is remembered between two samples.
 #[derive(Debug, Default)]
 struct Sampler {
-    examiner: Examiner,
-    memory: MemoryWatch,
-    /// The result of the last examination of each sleeping thread, with the thread's `changed_ns` at that time. While
-    /// `changed_ns` stays the same, the thread is still in the same sleep.
-    sleeps: HashMap<u32, (u64, Sleep)>,
+    limits: Limits,
+    cache: Cache,
+    /// The wait of each thread in the last sample.
+    waits: HashMap<u32, Arc<ThreadWait>>,
 }
 
 impl Sampler {
-    /// Returns what the program waits for.
-    ///
-    /// Returns `None` if the program is busy computing. Also returns `None` if the program waits for the model's bytes,
-    /// because the probes identify such waits themselves.
-    fn sample(&mut self, snapshot: &Snapshot) -> Option<Sample> {
-        let threads: Vec<_> = snapshot.threads.iter().filter(|thread| !thread.is_ossc).collect();
-        if threads.is_empty() || threads.iter().any(|thread| thread.state == ThreadState::Model) {
-            return None;
-        }
+    /// Returns the waits of all threads, and the counters of the processes that have run since the last sample.
+    fn sample(&mut self, snapshot: &Snapshot, at_ns: u64) -> (Sample, HashMap<u32, Usage>) {
+        self.cache.forget_old();
+        let mut known = std::mem::take(&mut self.waits);
+        let mut sample = Sample { at_ns, waits: Vec::new(), is_idle: true };
+        let mut queued = 0;
+        let mut has_run = HashSet::new();
 
-        self.examine_changed(&threads, snapshot);
-        let sleeping: Vec<_> = threads
-            .iter()
-            .filter_map(|thread| {
-                let (_, sleep) = self.sleeps.get(&thread.tid)?;
-                Some(Examined { thread, is_uninterruptible: sleep.is_uninterruptible, wait: &sleep.wait })
-            })
-            .collect();
+        for thread in snapshot.threads.iter().filter(|thread| !thread.is_ossc) {
+            // The probes' events arrive a little late, so only a thread that they show asleep is sure to stay so.
+            let is_awake = matches!(thread.state, ThreadState::Running | ThreadState::Runnable);
+            queued += usize::from(thread.state == ThreadState::Runnable);
+            if is_awake && queued > QUEUED_MAX {
+                sample.is_idle = false;
+                continue;
+            }
+            let unchanged =
+                known.remove(&thread.tid).filter(|wait| wait.begin_ns == thread.changed_ns && !is_awake);
 
-        // Choose the row of the summary that gets this time. One thread in uninterruptible sleep counts as a wait for
-        // the disk. The program counts as idle only if all its threads sleep.
-        let (row, suspects) = if sleeping.iter().any(|thread| thread.is_uninterruptible) {
-            (Row::Disk, Vec::from_iter(choice::while_blocked(&sleeping)))
-        } else if sleeping.len() == threads.len() {
-            let child_of = |pid, wait: &Wait| children::awaited(pid, wait, &snapshot.threads);
-            (Row::Idle, choice::while_idle(&sleeping, child_of))
-        } else {
-            return None;
-        };
+            let wait = unchanged.or_else(|| {
+                has_run.insert(thread.pid);
+                let examiner =
+                    Examiner { thread, snapshot, limits: &mut self.limits, cache: &mut self.cache };
+                let (state, evidence) = examiner.examine()?;
+                Some(Arc::new(ThreadWait {
+                    pid: thread.pid,
+                    tid: thread.tid,
+                    process: escape_control(&procfs::name_of(thread.pid).ok()?),
+                    begin_ns: thread.changed_ns,
+                    state,
+                    evidence,
+                }))
+            });
 
-        // Check whether a memory limit is the real cause. That may change a suspect's blocker, or rule the suspect out.
-        let reconsider = |Suspect { pid, blocker, only_if }| {
-            Some(Suspect { pid, blocker: self.memory.reconsider(pid, blocker)?, only_if })
-        };
-        Some(Sample { row, suspects: suspects.into_iter().filter_map(reconsider).collect() })
-    }
-
-    /// Examines the threads that have changed their state, and forgets those that are awake or have exited.
-    fn examine_changed(&mut self, threads: &[&LiveThread], snapshot: &Snapshot) {
-        let mut known = std::mem::take(&mut self.sleeps);
-
-        for thread in threads {
-            let sleep = match known.remove(&thread.tid) {
-                Some((changed_ns, sleep)) if changed_ns == thread.changed_ns => Some(sleep),
-                _ => self.examiner.examine(thread, snapshot),
-            };
-            if let Some(sleep) = sleep {
-                self.sleeps.insert(thread.tid, (thread.changed_ns, sleep));
+            sample.is_idle &= wait.as_ref().is_some_and(|wait| wait.state == Row::Idle);
+            if let Some(wait) = wait {
+                self.waits.insert(thread.tid, Arc::clone(&wait));
+                sample.waits.push(wait);
             }
         }
+        (sample, has_run.into_iter().filter_map(|pid| Some((pid, read_usage(pid)?))).collect())
     }
+}
+
+/// Reads the counters of a process. A kernel without accounting of I/O counts no calls.
+fn read_usage(pid: u32) -> Option<Usage> {
+    let stat = procfs::Stat::of(pid).ok()?;
+    let io = procfs::read(pid, "io").unwrap_or_default();
+    let io_field = |name| procfs::field(&io, name).and_then(|count| count.parse().ok()).unwrap_or(0);
+
+    Some(Usage {
+        user_ns: stat.number(14)? * TICK_NS,
+        system_ns: stat.number(15)? * TICK_NS,
+        // The minor and the major faults.
+        page_faults: stat.number(10)? + stat.number(12)?,
+        reads: io_field("syscr:"),
+        writes: io_field("syscw:"),
+    })
 }

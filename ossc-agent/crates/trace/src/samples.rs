@@ -1,149 +1,94 @@
-//! Stores samples of what a program waits for, and turns them into time spans.
-//!
-//! The timeline of a trace divides a program's startup into [rows](crate::rows), such as "waiting for the disk" and
-//! "idle". To explain these two rows, a sampler regularly looks at the program's sleeping threads. Each *sample* lists
-//! the suspects at that moment, each with its blocker.
-//!
-//! Consecutive equal samples are stored together as a *run*. In the end, a run becomes a *span* of time, which is
-//! blamed on one of the run's suspects.
+//! Stores what the sampler has seen of a program's threads and processes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::sync::Arc;
 
-use super::causes::Blocker;
-use super::live_threads::Wakeup;
+use serde::Serialize;
+
+use super::evidence::Evidence;
 use super::rows::Row;
 
-/// The *reach* of a sample: how long its wait is assumed to last before and after the sample, at most.
+/// Maximum number of waits in all samples together. Later samples are discarded, so later waits have no names.
 ///
-/// The sampler's longest pause is shorter, so regular samples leave no gaps.
-const REACH_NS: u64 = 250_000_000;
-/// Maximum number of stored entries, where each run and each suspect counts as one entry.
-///
-/// That many entries take about 80 MB. Later samples are discarded, so the causes of later waits stay unknown.
+/// The samples then take 16 MB, and at most 500 MB more if no wait lasted from one sample to the next.
 const ENTRIES_MAX: usize = 1 << 21;
 
-/// A wait that may be delaying the program.
-///
-/// In a new sample, `B` is the [`Blocker`] itself. In a stored run, `B` is an index into [`Samples::blockers`], which
-/// saves memory.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Suspect<B = Blocker> {
-    /// The waiting process.
+/// One uninterrupted wait of one thread. All samples that hit the wait share it.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(super) struct ThreadWait {
     pub(super) pid: u32,
-    pub(super) blocker: B,
-    /// The wake-up that must happen for this wait to count. `None` for the main thread, whose waits always count.
-    ///
-    /// The wait of another thread delays the program only if that thread later wakes the main thread.
-    pub(super) only_if: Option<Wakeup>,
-}
-
-/// What the program as a whole waits for at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Sample {
-    /// The row of that moment in the timeline: [`Row::Disk`] or [`Row::Idle`].
-    pub(super) row: Row,
-    /// The waits whose cause was identified. The first suspect that has no `only_if`, or whose `only_if` comes true, is
-    /// blamed.
-    pub(super) suspects: Vec<Suspect>,
-}
-
-/// Consecutive samples of one row that show the same wait.
-#[derive(Debug)]
-struct Run {
-    first_ns: u64,
-    last_ns: u64,
-    suspects: Vec<Suspect<usize>>,
-}
-
-/// A period in which a row's time belongs to one named wait.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Span<'s> {
+    pub(super) tid: u32,
+    pub(super) process: String,
+    /// When the thread entered its state. Together with `tid`, this identifies the wait.
     pub(super) begin_ns: u64,
-    pub(super) end_ns: u64,
-    /// The time from the span's first sample to its last sample. The span itself extends further on both sides.
-    pub(super) sampled_ns: u64,
-    pub(super) pid: u32,
-    pub(super) blocker: &'s Blocker,
+    /// The row that the thread's state alone stands for: `Model`, `Disk`, `Processor` or `Idle`.
+    #[serde(skip)]
+    pub(super) state: Row,
+    #[serde(flatten)]
+    pub(super) evidence: Evidence,
+}
+
+/// The waiting threads at one moment.
+#[derive(Debug, Clone)]
+pub(super) struct Sample {
+    pub(super) at_ns: u64,
+    /// In the order in which the threads began.
+    pub(super) waits: Vec<Arc<ThreadWait>>,
+    /// Whether all threads sleep.
+    pub(super) is_idle: bool,
+}
+
+/// The kernel's counters of a process (proc_pid_stat(5), proc_pid_io(5)).
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub(super) struct Usage {
+    pub(super) user_ns: u64,
+    pub(super) system_ns: u64,
+    pub(super) page_faults: u64,
+    /// The number of calls such as read(2) and write(2).
+    pub(super) reads: u64,
+    pub(super) writes: u64,
 }
 
 /// All samples of a trace.
 #[derive(Debug, Default)]
 pub(super) struct Samples {
-    runs: HashMap<Row, Vec<Run>>,
-    /// The number of runs plus the number of their suspects, which [`ENTRIES_MAX`] limits.
+    /// In the order of time.
+    pub(super) all: Vec<Sample>,
+    /// The number of waits in `all`.
     entries: usize,
-    /// Each distinct blocker, stored once.
-    blockers: Vec<Blocker>,
-    /// The index of each blocker in `blockers`.
-    indexes: HashMap<Blocker, usize>,
+    /// The first and the last reading of each process's counters.
+    usage: HashMap<u32, [Usage; 2]>,
     /// Why the sampler cannot work on this machine.
     pub(super) why_missing: Option<String>,
     /// Whether the program read files while its cgroup was at its memory limit.
     pub(super) was_memory_full: bool,
-    /// Whether the kernel lacked a counter of refaults (evicted pages that are read again) for that cgroup.
-    pub(super) lacks_refault_counter: bool,
 }
 
 impl Samples {
-    /// Adds a sample that is later than all others.
-    pub(super) fn add(&mut self, at_ns: u64, sample: Sample) {
+    /// Adds a sample that is later than all others, and the counters that were read with it.
+    pub(super) fn add(&mut self, sample: Sample, usage: HashMap<u32, Usage>) {
         if self.entries >= ENTRIES_MAX {
             return;
         }
 
-        let mut suspects = Vec::with_capacity(sample.suspects.len());
-        for Suspect { pid, blocker, only_if } in sample.suspects {
-            suspects.push(Suspect { pid, blocker: self.index_of(blocker), only_if });
-        }
-
-        let runs = self.runs.entry(sample.row).or_default();
-        match runs.last_mut() {
-            // Extend the last run if it shows the same waits, and its reach meets the reach of this sample.
-            Some(run) if run.suspects == suspects && at_ns.saturating_sub(run.last_ns) <= 2 * REACH_NS => {
-                run.last_ns = at_ns;
-            }
-            _ => {
-                self.entries += 1 + suspects.len();
-                runs.push(Run { first_ns: at_ns, last_ns: at_ns, suspects });
-            }
+        self.entries += sample.waits.len();
+        self.all.push(sample);
+        for (pid, usage) in usage {
+            self.usage.entry(pid).or_insert([usage; 2])[1] = usage;
         }
     }
 
-    fn index_of(&mut self, blocker: Blocker) -> usize {
-        *self.indexes.entry(blocker).or_insert_with_key(|blocker| {
-            self.blockers.push(blocker.clone());
-            self.blockers.len() - 1
+    /// How much the counters of a process grew between their first and their last reading.
+    pub(super) fn usage_of(&self, pid: u32) -> Option<Usage> {
+        let [first, last] = self.usage.get(&pid)?;
+
+        // The counters shrink if another process has taken over the id.
+        Some(Usage {
+            user_ns: last.user_ns.checked_sub(first.user_ns)?,
+            system_ns: last.system_ns.checked_sub(first.system_ns)?,
+            page_faults: last.page_faults.checked_sub(first.page_faults)?,
+            reads: last.reads.saturating_sub(first.reads),
+            writes: last.writes.saturating_sub(first.writes),
         })
-    }
-
-    /// Returns the spans of a row whose cause is known, in the order of time.
-    ///
-    /// `wakeups` are the wake-ups that really happened. Each suspect's `only_if` is checked against them.
-    ///
-    /// The spans do not overlap, because the time between two runs is divided at its midpoint.
-    pub(super) fn spans(&self, row: Row, wakeups: &HashSet<Wakeup>) -> Vec<Span<'_>> {
-        let runs = self.runs.get(&row).map(Vec::as_slice).unwrap_or_default();
-        let mut spans = Vec::new();
-
-        for (index, run) in runs.iter().enumerate() {
-            let is_confirmed =
-                |suspect: &&Suspect<usize>| suspect.only_if.is_none_or(|wakeup| wakeups.contains(&wakeup));
-            let Some(&Suspect { pid, blocker, .. }) = run.suspects.iter().find(is_confirmed) else {
-                continue;
-            };
-
-            let mut begin_ns = run.first_ns.saturating_sub(REACH_NS);
-            if let Some(previous) = runs[..index].last() {
-                begin_ns = begin_ns.max(previous.last_ns.midpoint(run.first_ns));
-            }
-            let mut end_ns = run.last_ns + REACH_NS;
-            if let Some(next) = runs.get(index + 1) {
-                end_ns = end_ns.min(run.last_ns.midpoint(next.first_ns));
-            }
-
-            let sampled_ns = run.last_ns - run.first_ns;
-            spans.push(Span { begin_ns, end_ns, sampled_ns, pid, blocker: &self.blockers[blocker] });
-        }
-        spans
     }
 }

@@ -8,17 +8,22 @@
 //! [`Start`] is also written as the JSON record `start` (docs/reference/trace.md). Durations are in nanoseconds. Points
 //! in time are in nanoseconds since the trace began.
 
+use std::cmp::Reverse;
+
 use serde::Serialize;
 
-use super::causes::Cause;
+use super::evidence::Cause;
 use super::rows::{Interval, Row, Times};
-use ossc_base::text::escape_control;
+use super::samples::{ThreadWait, Usage};
 
 /// A row with less time than this would print as 0.00 s, and is omitted. The rows of [`Row::MEASURED`] are always
 /// shown.
 const SHOWN_MIN_NS: u64 = 5_000_000;
 /// Maximum number of parts that are shown below a row.
 const PARTS_MAX: usize = 3;
+/// The shortest of the waits that are shown besides the rows, and their maximum number.
+const OTHER_WAIT_MIN_NS: u64 = 100_000_000;
+const OTHER_WAITS_MAX: usize = 6;
 
 /// A process of the program.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -31,27 +36,29 @@ pub(super) struct Process {
     pub(super) is_ossc: bool,
     pub(super) begin_ns: u64,
     pub(super) duration_ns: u64,
+    /// In the end, the rows for computing and for waiting for a CPU are sums over all threads.
     #[serde(rename = "rows_ns")]
     pub(super) times: Times,
     /// The intervals in which the process was not idle.
     pub(super) intervals: Vec<Interval>,
+    pub(super) usage: Option<Usage>,
 }
 
-/// A group of many short-lived processes with the same name, such as the runs of a compiler.
+impl Process {
+    /// Replaces the elapsed time in the rows of the CPU by the sum over all threads, as the kernel counts it.
+    pub(super) fn sum_threads(&mut self) {
+        for row in [Row::Processor, Row::BeforeWeights, Row::Afterwards] {
+            self.times[row] = self.intervals.iter().map(|interval| interval.thread_times[row]).sum();
+        }
+    }
+}
+
+/// A long wait of one thread.
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Program {
-    pub(super) name: String,
-    pub(super) pids: Vec<u32>,
-    /// When the first of them began.
-    pub(super) begin_ns: u64,
-    /// The time in each row, summed over all these processes.
-    #[serde(rename = "rows_ns")]
-    pub(super) times: Times,
-    /// The share of the start's computing time that is attributed to these processes.
-    ///
-    /// Parallel processes split the elapsed time among them, so this can be less than in `times`.
-    #[serde(rename = "share_ns")]
-    pub(super) share_of_start: Times,
+pub(super) struct LongWait {
+    #[serde(flatten)]
+    pub(super) wait: ThreadWait,
+    pub(super) duration_ns: u64,
 }
 
 /// How much of the computing time Python spent on loading modules.
@@ -59,18 +66,8 @@ pub(super) struct Program {
 pub(super) struct Python {
     /// The time spent on imports, not including `compiling_ns`.
     pub(super) imports_ns: u64,
-    /// The time spent on compiling modules for which no bytecode was cached.
+    /// The time spent on modules for which no bytecode was cached.
     pub(super) compiling_ns: u64,
-}
-
-/// How long all threads together waited for one tensor, or for a file as a whole.
-#[derive(Debug, Clone, Serialize)]
-pub(super) struct Wait {
-    pub(super) row: Row,
-    /// The short name of the file.
-    pub(super) name: String,
-    pub(super) tensor: Option<String>,
-    pub(super) waited_ns: u64,
 }
 
 /// The reason why a start ended.
@@ -119,12 +116,10 @@ pub(super) struct Start {
     pub(super) intervals: Vec<Interval>,
     /// The program's processes, in the order in which they began.
     pub(super) processes: Vec<Process>,
-    /// The longest first.
-    pub(super) waits: Vec<Wait>,
-    /// The longest first.
+    /// Those that delayed the start the most come first.
     pub(super) causes: Vec<Cause>,
-    /// The groups of short-lived processes, with the busiest group first.
-    pub(super) programs: Vec<Program>,
+    /// The longest first.
+    pub(super) thread_waits: Vec<LongWait>,
     /// Whether the page cache could have held the files that the program read.
     #[serde(skip)]
     pub(super) has_room_for_cache: bool,
@@ -177,6 +172,23 @@ impl Start {
         lines
     }
 
+    /// Returns the label and the duration of the long waits that the rows do not show, or show only a small part of.
+    ///
+    /// Waits with an object come first, because most threads of an idle pool wait at a futex.
+    pub(super) fn other_waits(&self) -> Vec<(String, u64)> {
+        let shown: Vec<_> = self.lines().into_iter().map(|(_, label, _)| label).collect();
+        let is_shown =
+            |cause: &Cause| cause.waited_ns >= cause.lasted_ns / 2 && shown.contains(&cause.label());
+        let is_long = |cause: &Cause| cause.lasted_ns >= OTHER_WAIT_MIN_NS.max(self.duration_ns / 20);
+
+        let mut others: Vec<_> =
+            self.causes.iter().filter(|cause| is_long(cause) && !is_shown(cause)).collect();
+        others.retain(|cause| ![Row::Processor, Row::Child].contains(&cause.row));
+        others
+            .sort_by_key(|cause| (cause.row >= Row::Sleep, cause.row == Row::Idle, Reverse(cause.lasted_ns)));
+        others.iter().take(OTHER_WAITS_MAX).map(|cause| (cause.label(), cause.lasted_ns)).collect()
+    }
+
     /// Returns the label and the time of each known part of a row, with the largest part first.
     fn parts(&self, row: Row) -> Vec<(String, u64)> {
         let causes = self.causes.iter().filter(|cause| cause.row == row);
@@ -187,15 +199,10 @@ impl Start {
             let [before_weights, afterwards] = self.python;
             let python = if row == Row::Afterwards { afterwards } else { before_weights };
             parts.push(("Python's imports".to_owned(), python.imports_ns));
-            parts.push(("compiling bytecode".to_owned(), python.compiling_ns));
-
-            for program in &self.programs {
-                let label = format!("{} runs of {}", program.pids.len(), escape_control(&program.name));
-                parts.push((label, program.share_of_start[row]));
-            }
+            parts.push(("imports without bytecode".to_owned(), python.compiling_ns));
         }
 
-        parts.sort_by_key(|(_, ns)| std::cmp::Reverse(*ns));
+        parts.sort_by_key(|(_, ns)| Reverse(*ns));
         parts
     }
 }

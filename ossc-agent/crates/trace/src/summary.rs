@@ -11,16 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 
-use super::access_pattern::{AccessPattern, PatternDetector};
+use super::access_pattern::{AccessPattern, PatternDetector, hull, is_contiguous};
 use super::range_set::RangeSet;
 use super::start::Start;
-use ossc_base::{Access, AccessKind};
+use ossc_base::{Access, AccessKind, ByteRange};
 
-/// Maximum length of [`FileSummary::positions`].
-const POSITIONS_MAX: usize = 1024;
-/// The number of bytes at the beginning of a file that count as its header. An access that ends within these bytes is
-/// not attributed to a tensor.
-const HEADER_PAGES_BYTES: u64 = 64 << 10;
+/// Maximum length of [`FileSummary::needed`].
+const NEEDED_MAX: usize = 1024;
 
 /// Counts the accesses of one file.
 #[derive(Debug, Clone, Default)]
@@ -36,6 +33,8 @@ pub(super) struct FileCounts {
     by_thread: BTreeMap<u32, PatternDetector>,
     /// The access pattern of all threads together, as if one thread had made all accesses.
     all_threads: PatternDetector,
+    /// The range of the last read or page fault.
+    last: Option<ByteRange>,
 }
 
 /// Summary of one file. Its fields are those of a `file_summary` record (docs/reference/trace.md).
@@ -76,10 +75,9 @@ pub(super) struct FileSummary {
     /// The time of the first access, in nanoseconds since the trace began. `None` if the file was not accessed.
     pub(super) first_ns: Option<u64>,
     pub(super) last_ns: Option<u64>,
-    /// The offsets of the earliest reads and page faults, followed by the offset of the latest. They are used to name
-    /// the accessed tensors (see [`position`]).
+    /// The [needed](crate::tensors::needed) bytes of the earliest runs of accesses, followed by those of the latest.
     #[serde(skip)]
-    pub(super) positions: Vec<u64>,
+    pub(super) needed: Vec<ByteRange>,
 }
 
 impl FileCounts {
@@ -88,7 +86,7 @@ impl FileCounts {
     }
 
     /// Counts an access whose range lies in the file.
-    pub(super) fn record(&mut self, access: &Access) {
+    pub(super) fn record(&mut self, access: &Access, needed: Option<ByteRange>) {
         let counts = &mut self.counts;
         let bytes = access.range.len();
 
@@ -111,13 +109,6 @@ impl FileCounts {
             AccessKind::Map | AccessKind::Remap => self.mapped.insert(access.range),
             AccessKind::Read | AccessKind::Fault => {
                 self.touched.insert(access.range);
-                // If the list is full, drop its last entry to make room for the newest position.
-                counts.positions.truncate(POSITIONS_MAX - 1);
-                if bytes > 0
-                    && let Some(offset) = position(access)
-                {
-                    counts.positions.push(offset);
-                }
                 self.by_thread.entry(access.tid).or_default().record(access.kind, access.range);
                 self.all_threads.record(access.kind, access.range);
             }
@@ -128,6 +119,23 @@ impl FileCounts {
         counts.last_ns = counts.last_ns.max(Some(access.at_ns));
         self.pids.insert(access.pid);
         self.tids.insert(access.tid);
+        if let Some(needed) = needed {
+            self.record_needed(access, needed);
+        }
+    }
+
+    fn record_needed(&mut self, access: &Access, needed: ByteRange) {
+        let last = self.last.replace(access.range);
+        let continues = last.is_some_and(|last| is_contiguous(access.kind, last, access.range, 0));
+
+        match self.counts.needed.last_mut() {
+            Some(run) if continues => *run = hull(*run, needed),
+            _ => {
+                // If the list is full, drop its last entry to make room for the newest run.
+                self.counts.needed.truncate(NEEDED_MAX - 1);
+                self.counts.needed.push(needed);
+            }
+        }
     }
 
     /// Counts a call that waited `duration_ns` for a gate.
@@ -164,23 +172,8 @@ impl FileCounts {
     }
 }
 
-/// Returns an offset inside the tensor that a read or a page fault accessed.
-///
-/// The range may have been rounded to whole pages, so its ends may lie in neighbouring tensors. The result is therefore
-/// the middle of the range.
-///
-/// Returns `None` for an access within the first [`HEADER_PAGES_BYTES`]. After rounding, an access to the file's header
-/// could otherwise be attributed to the first tensor.
-pub(super) fn position(access: &Access) -> Option<u64> {
-    let is_data_access = matches!(access.kind, AccessKind::Read | AccessKind::Fault);
-    if !is_data_access || access.range.end() <= HEADER_PAGES_BYTES {
-        return None;
-    }
-    Some(access.range.start().midpoint(access.range.end()))
-}
-
 /// Summary of a whole trace. Its fields are those of a `summary` record (docs/reference/trace.md).
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Summary {
     /// How long the trace ran.
     pub(super) duration_ns: u64,
@@ -209,7 +202,7 @@ pub(super) struct Summary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ossc_base::{ByteRange, FileId};
+    use ossc_base::FileId;
 
     fn access(tid: u32, kind: AccessKind, start: u64, end: u64, at_ns: u64) -> Access {
         Access { file: FileId(0), range: ByteRange::new(start, end), kind, pid: tid / 10, tid, at_ns }
@@ -230,7 +223,7 @@ mod tests {
             access(11, Unmap, 0, 1000, 11),
             access(21, Open, 0, 0, 40),
         ] {
-            counts.record(&access);
+            counts.record(&access, None);
         }
         [3, 4].iter().for_each(|&ns| counts.record_stall(ns));
         let summary = counts.summary();
@@ -258,7 +251,7 @@ mod tests {
                 threads: 3,
                 first_ns: Some(5),
                 last_ns: Some(40),
-                positions: Vec::new(),
+                needed: Vec::new(),
             }
         );
     }
@@ -274,13 +267,10 @@ mod tests {
         let mut counts = FileCounts::new(1 << 40);
         let mut random = fastrand::Rng::with_seed(5);
         for piece in 0..400_u64 {
-            counts.record(&access(
-                random.u32(10..14),
-                AccessKind::Read,
-                piece << 20,
-                (piece + 1) << 20,
-                piece,
-            ));
+            counts.record(
+                &access(random.u32(10..14), AccessKind::Read, piece << 20, (piece + 1) << 20, piece),
+                None,
+            );
         }
         let summary = counts.summary();
         assert_eq!(

@@ -9,7 +9,7 @@
 //! The wording may change at any time, so other tools should read the JSON format.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use super::access_pattern::AccessPattern;
@@ -17,15 +17,18 @@ use super::advice::advice;
 use super::coalesce::CoalescedAccess;
 use super::format_writer::{FormatWriter, TraceInfo, kind_name};
 use super::rows::{Row, Times};
-use super::start::{Start, seconds};
+use super::samples::Usage;
+use super::start::{Process, Start, seconds};
 use super::summary::{FileSummary, Summary};
 use super::tensors;
 use ossc_base::text::escape_control;
 use ossc_base::{AccessKind, ByteSize, FileId};
 
 const NS_PER_MS: u64 = 1_000_000;
-/// Maximum number of entries in the list of processes and in the list of waits. It keeps the summary on one screen.
+/// Maximum number of lines in the table of processes. It keeps the summary on one screen.
 const LISTED_MAX: usize = 4;
+/// The least CPU time for which a process's counters are shown.
+const USAGE_MIN_NS: u64 = 100 * NS_PER_MS;
 
 /// Writes a trace as lines of text, and a summary.
 ///
@@ -70,6 +73,9 @@ impl FormatWriter for Text {
         if line.count > 1 {
             let ms = (line.last_ns - line.first_ns) / NS_PER_MS;
             write!(out, "  {} times in {ms} ms", line.count)?;
+        }
+        if let Some(names) = line.needed.and_then(|needed| tensors::label(info, line.file, needed)) {
+            write!(out, "  {names}")?;
         }
         writeln!(out)
     }
@@ -140,16 +146,11 @@ fn write_totals(summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
 
 /// Writes the names of the first and the last tensors that were accessed in a file.
 fn write_tensors(info: &TraceInfo, id: FileId, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
-    let mut names: Vec<_> =
-        file.positions.iter().filter_map(|offset| tensors::name_at(info, id, *offset)).collect();
-    names.dedup();
+    let mut accessed: Vec<_> =
+        file.needed.iter().flat_map(|range| tensors::within(info, id, *range)).collect();
+    accessed.dedup_by_key(|tensor| tensor.start);
 
-    match &names[..] {
-        [] => Ok(()),
-        // Four or more names are abbreviated.
-        [first, second, _, .., last] => writeln!(out, "  tensors  {first}, {second}, ..., {last}"),
-        few => writeln!(out, "  tensors  {}", few.join(", ")),
-    }
+    tensors::list(&accessed).map_or(Ok(()), |names| writeln!(out, "  tensors  {names}"))
 }
 
 fn write_untouched_files(info: &TraceInfo, summary: &Summary, out: &mut dyn Write) -> io::Result<()> {
@@ -177,36 +178,43 @@ fn write_start(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     }
 
     write_processes(start, out)?;
-    write_waits(start, out)?;
-    write_advice(start, out)
+    write_list("Other waits, which may have delayed nothing", start.other_waits(), out)?;
+    let pieces = advice(start).into_iter().map(|piece| (piece.text.to_owned(), piece.concerns_ns));
+    write_list("Advice, and the most that it can save", pieces.collect(), out)
 }
 
-/// A line of the table of processes. It stands for one process, or for many short-lived processes of one program.
+/// A line of the table of processes. It stands for one process, or for the short-lived processes of one name.
 struct ProcessLine {
     label: String,
     /// The number of processes for which the line stands.
     processes: usize,
     begin_ns: u64,
     times: Times,
+    usage: Option<Usage>,
 }
 
 /// Returns the table's lines for the processes that were busy longest, in the order in which they began.
 fn busiest_processes(start: &Start) -> Vec<ProcessLine> {
-    let mut lines = Vec::new();
-    for program in &start.programs {
-        let label = format!("{} x {}", program.pids.len(), escape_control(&program.name));
-        lines.push(ProcessLine {
-            label,
-            processes: program.pids.len(),
-            begin_ns: program.begin_ns,
-            times: program.times,
-        });
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for process in &start.processes {
+        let is_short = process.duration_ns <= start.duration_ns / 4;
+        by_name.entry((&process.name, if is_short { 0 } else { process.pid })).or_default().push(process);
     }
 
-    let grouped: HashSet<_> = start.programs.iter().flat_map(|program| &program.pids).collect();
-    for process in start.processes.iter().filter(|process| !grouped.contains(&process.pid)) {
-        let label = format!("{} {}", escape_control(&process.name), process.pid);
-        lines.push(ProcessLine { label, processes: 1, begin_ns: process.begin_ns, times: process.times });
+    let mut lines = Vec::new();
+    for group in by_name.into_values() {
+        let Process { pid, name, begin_ns, usage, .. } = group[0];
+        let name = escape_control(name);
+        let mut times = Times::default();
+        for process in &group {
+            times.add(&process.times);
+        }
+
+        let (label, usage) = match group.len() {
+            1 => (format!("{name} {pid}"), *usage),
+            count => (format!("{count} x {name}"), None),
+        };
+        lines.push(ProcessLine { label, processes: group.len(), begin_ns: *begin_ns, times, usage });
     }
 
     // Leave out processes that existed for less than 1 % of the start.
@@ -226,7 +234,7 @@ fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
     let title = format!("Processes ({listed} of {})", start.processes.len());
     writeln!(out, "\n{title:<26}   begins     model      disk     other  CPU wait computing      idle")?;
 
-    for ProcessLine { label, begin_ns, times, .. } in lines {
+    for ProcessLine { label, begin_ns, times, usage, .. } in lines {
         // The two skipped categories are computing before and after the first access to weights. They share a column.
         let [model, disk, processor, _, _, idle] = Row::MEASURED.map(|row| times[row]);
         let other = times.total() - (model + disk + processor + times.computing() + idle);
@@ -236,39 +244,25 @@ fn write_processes(start: &Start, out: &mut dyn Write) -> io::Result<()> {
             write!(out, "{:>10}", seconds(ns))?;
         }
         writeln!(out)?;
+
+        if let Some(usage) = usage.filter(|usage| usage.user_ns + usage.system_ns >= USAGE_MIN_NS) {
+            let Usage { page_faults, reads, writes, .. } = usage;
+            let [user, system] = [usage.user_ns, usage.system_ns].map(seconds);
+            writeln!(
+                out,
+                "    user {user}, system {system}, {page_faults} page faults, {reads} reads, {writes} writes"
+            )?;
+        }
     }
     Ok(())
 }
 
-/// Writes the longest waits, except for those under 5 ms. `start.waits` is sorted with the longest wait first.
-fn write_waits(start: &Start, out: &mut dyn Write) -> io::Result<()> {
-    let longest = start.waits.iter().take(LISTED_MAX);
-    let waits: Vec<_> = longest.filter(|wait| wait.waited_ns >= 5 * NS_PER_MS).collect();
-    if waits.is_empty() {
-        return Ok(());
+/// Writes texts with their times below a title, or nothing if there are none.
+fn write_list(title: &str, lines: Vec<(String, u64)>, out: &mut dyn Write) -> io::Result<()> {
+    if !lines.is_empty() {
+        writeln!(out, "\n{title}")?;
     }
-
-    writeln!(out, "\nLongest waits")?;
-    for wait in waits {
-        let what = wait.row.label().trim_start_matches("waiting ");
-        let tensor = wait.tensor.as_deref().unwrap_or("");
-        let line = format!("{:>10}  {what:<13}  {}  {}", seconds(wait.waited_ns), wait.name, tensor);
-        writeln!(out, "{}", line.trim_end())?;
-    }
-    Ok(())
-}
-
-fn write_advice(start: &Start, out: &mut dyn Write) -> io::Result<()> {
-    let pieces = advice(start);
-    if pieces.is_empty() {
-        return Ok(());
-    }
-
-    writeln!(out, "\nAdvice, and the most that it can save")?;
-    for piece in pieces {
-        writeln!(out, "{:>10}  {}", seconds(piece.concerns_ns), piece.text)?;
-    }
-    Ok(())
+    lines.into_iter().try_for_each(|(text, ns)| writeln!(out, "{:>10}  {text}", seconds(ns)))
 }
 
 fn write_file(name: &str, file: &FileSummary, out: &mut dyn Write) -> io::Result<()> {
@@ -458,7 +452,6 @@ mod tests {
     use super::*;
     use crate::files::TracedFile;
     use crate::recorder::Recorder;
-    use crate::threads::Thread;
     use ossc_base::{Access, ByteRange};
 
     #[test]
@@ -470,12 +463,7 @@ mod tests {
                 through_process: None,
             })
             .collect();
-        let mut recorder = Recorder::new(&files, |pid, tid| Thread {
-            pid,
-            tid,
-            process: String::new(),
-            name: String::new(),
-        });
+        let mut recorder = Recorder::new(&files);
         recorder.start(0);
         let info = TraceInfo::new(files, "now".into(), 0);
         let (mut top, mut out) = (Top::default(), Vec::new());

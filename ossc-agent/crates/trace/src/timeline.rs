@@ -18,6 +18,8 @@
 //! Waiting ranks above running, because an engine's other threads often spin until the waiting thread continues. A
 //! blocked thread ranks last, because it may just be waiting for a lock that a running thread holds.
 //!
+//! While some threads run and others wait for a CPU, the moment is divided between the two rows by their numbers.
+//!
 //! The program may be launched through `ossc-agent run`, which can download the model first and then execute the
 //! program. That delay is added to the `Model` row. Apart from this, ossc's own threads are treated as asleep.
 //!
@@ -27,7 +29,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use super::readiness::Activity;
-use super::rows::{Interval, Row, Times};
+use super::rows::{Interval, Row, Times, share};
 use super::start::{End, Process, Python, Server, Start};
 use ossc_bpf::{Step, ThreadEvent, ThreadState};
 
@@ -75,6 +77,8 @@ struct Tally {
     counted_ns: u64,
     /// Times of the current interval.
     times: Times,
+    /// The same for each thread that runs or waits for a CPU, summed over these threads.
+    thread_times: Times,
     intervals: Vec<Interval>,
 }
 
@@ -98,22 +102,28 @@ impl Tally {
         }
     }
 
-    /// Like [`Self::row`], but returns `Model` instead of `Idle` if `awaits_ossc` is set.
+    /// Adds the time from `counted_ns` to `now_ns` to its rows, and returns how much of it counts as `computing`.
     ///
-    /// No thread appears active while `ossc-agent run` downloads the model, but the download does delay the launch.
-    fn row_or_model(&self, computing: Row, awaits_ossc: bool) -> Row {
-        match self.row(computing) {
-            Row::Idle if awaits_ossc => Row::Model,
-            row => row,
-        }
-    }
-
-    /// Adds the time from `counted_ns` to `now_ns` to `row`, and returns the added time.
-    fn count(&mut self, now_ns: u64, row: Row) -> u64 {
+    /// If `awaits_ossc` is set, idle time counts as `Model`. No thread appears active while `ossc-agent run` downloads
+    /// the model, but the download does delay the launch.
+    fn count(&mut self, now_ns: u64, computing: Row, awaits_ossc: bool) -> u64 {
         let elapsed = now_ns.saturating_sub(self.counted_ns);
-        self.times[row] += elapsed;
         self.counted_ns += elapsed;
-        elapsed
+
+        let running = u64::from(self.threads[ThreadState::Running as usize]);
+        let runnable = u64::from(self.threads[ThreadState::Runnable as usize]);
+        self.thread_times[computing] += elapsed * running;
+        self.thread_times[Row::Processor] += elapsed * runnable;
+
+        let row = self.row(computing);
+        if row != computing {
+            self.times[if row == Row::Idle && awaits_ossc { Row::Model } else { row }] += elapsed;
+            return 0;
+        }
+        let computed = share(elapsed, running, running + runnable);
+        self.times[computing] += computed;
+        self.times[Row::Processor] += elapsed - computed;
+        computed
     }
 
     /// Updates the thread counts when one thread changes state.
@@ -128,14 +138,14 @@ impl Tally {
         }
     }
 
-    /// Ends the current interval, and stores it unless it was entirely idle. Returns how much of it was not idle.
+    /// Ends the current interval, and returns how much of it was not idle.
     fn close_interval(&mut self) -> u64 {
         let times = std::mem::take(&mut self.times);
-        let busy_ns = times.total() - times[Row::Idle];
-        if busy_ns > 0 {
-            self.intervals.push(Interval::new(self.counted_ns - times.total(), times));
+        let thread_times = std::mem::take(&mut self.thread_times);
+        if times.total() > 0 {
+            self.intervals.push(Interval { begin_ns: self.counted_ns - times.total(), times, thread_times });
         }
-        busy_ns
+        times.total() - times[Row::Idle]
     }
 }
 
@@ -208,13 +218,13 @@ impl Timeline {
             Step::Listens(port) if !self.is_ossc(event.pid) && self.is_running_at(at_ns) => {
                 self.record_listen(Listen { pid: event.pid, port: port.try_into().unwrap_or(0), at_ns });
             }
-            Step::OpensBytecode => self.attribute_python_time(event.tid),
+            Step::OpensBytecode => self.attribute_python_time(event.tid, IMPORT_MAX_NS),
             Step::LacksBytecode => {
                 self.compilers.insert(event.tid);
             }
             // The thread has moved on to another call, so it has finished compiling.
             Step::OtherCall | Step::OpensLock(_) if self.compilers.contains(&event.tid) => {
-                self.attribute_python_time(event.tid)
+                self.attribute_python_time(event.tid, u64::MAX);
             }
             _ => {}
         }
@@ -239,6 +249,11 @@ impl Timeline {
             weights_at: self.weights_ns.map(Duration::from_nanos),
             idle: Duration::from_nanos(self.idle.since_ns)..Duration::from_nanos(self.interval_start_ns),
         }
+    }
+
+    /// Whether any thread has been seen.
+    pub(super) fn has_begun(&self) -> bool {
+        self.begin_ns.is_some()
     }
 
     /// The time up to which all events are counted.
@@ -310,11 +325,9 @@ impl Timeline {
             let interval_length_ns = (since_launch_ns / INTERVAL_DIVISOR).max(10 * MS);
             let interval_end_ns = self.interval_start_ns + interval_length_ns;
 
-            let row = self.program.row_or_model(self.computing(), self.awaits_ossc);
-            let elapsed = self.program.count(now_ns.min(interval_end_ns), row);
-            if row == self.computing() {
-                self.since_import_ns = self.since_import_ns.map(|ns| ns + elapsed);
-            }
+            let computed_ns =
+                self.program.count(now_ns.min(interval_end_ns), self.computing(), self.awaits_ossc);
+            self.since_import_ns = self.since_import_ns.map(|ns| ns + computed_ns);
 
             if now_ns < interval_end_ns {
                 return;
@@ -340,7 +353,7 @@ impl Timeline {
                 self.main_awake_ns = now_ns;
             }
             let (process, tally) = &mut self.processes[*index];
-            tally.count(now_ns, tally.row_or_model(computing, self.awaits_ossc && process.is_ossc));
+            tally.count(now_ns, computing, self.awaits_ossc && process.is_ossc);
             tally.close_interval();
         }
 
@@ -405,7 +418,7 @@ impl Timeline {
 
         let Some(index) = self.indexes.get(&event.pid) else { return };
         let (process, tally) = &mut self.processes[*index];
-        tally.count(now_ns, tally.row_or_model(computing, was_awaiting_ossc && process.is_ossc));
+        tally.count(now_ns, computing, was_awaiting_ossc && process.is_ossc);
 
         if process.name != name && !name.is_empty() {
             // Detect the launch of `ossc-agent run`, which shows up as a process changing its name to ossc's.
@@ -436,17 +449,17 @@ impl Timeline {
     /// Attributes the computing time since Python last opened a module, and restarts that timer.
     ///
     /// The time counts as compiling if any thread is compiling, and otherwise as importing. Also marks the thread `tid`
-    /// as done with compiling.
-    fn attribute_python_time(&mut self, tid: u32) {
-        let computed_ns = self.since_import_ns.unwrap_or(0);
+    /// as done with compiling. A time of `limit_ns` or more is taken for the program's own work.
+    fn attribute_python_time(&mut self, tid: u32, limit_ns: u64) {
+        let computed_ns = self.since_import_ns.filter(|ns| *ns < limit_ns).unwrap_or(0);
         self.since_import_ns = Some(0);
 
         let phase = if self.weights_ns.is_none() { 0 } else { 1 };
         let python = &mut self.python[phase];
-        if !self.compilers.is_empty() {
-            python.compiling_ns += computed_ns;
-        } else if computed_ns < IMPORT_MAX_NS {
+        if self.compilers.is_empty() {
             python.imports_ns += computed_ns;
+        } else {
+            python.compiling_ns += computed_ns;
         }
 
         self.compilers.remove(&tid);
@@ -454,7 +467,7 @@ impl Timeline {
 
     /// Returns the breakdown of the startup time, or `None` if no thread was seen or startup has not finished.
     ///
-    /// Fields that the timeline knows nothing about, such as `waits`, are left empty for the caller to fill in.
+    /// Fields that the timeline knows nothing about, such as `causes`, are left empty for the caller to fill in.
     pub(super) fn finish(mut self) -> Option<Start> {
         self.advance(self.end?.0);
         self.close_interval();
@@ -465,7 +478,7 @@ impl Timeline {
         let add_times = |process: Process, mut tally: Tally| {
             tally.intervals.retain(|interval| interval.begin_ns < end_ns);
             let duration_ns = tally.counted_ns.min(end_ns).saturating_sub(process.begin_ns);
-            let times = Times::sum(&tally.intervals, duration_ns);
+            let times = Times::sum(&tally.intervals);
             Process { duration_ns, times, intervals: tally.intervals, ..process }
         };
 
@@ -482,9 +495,8 @@ impl Timeline {
             python: self.python,
             intervals: program.intervals,
             processes: listed.map(|(process, tally)| add_times(process, tally)).collect(),
-            waits: Vec::new(),
             causes: Vec::new(),
-            programs: Vec::new(),
+            thread_waits: Vec::new(),
             has_room_for_cache: false,
         })
     }
@@ -539,7 +551,7 @@ mod tests {
             (320, 3, state(Ended, "c")),
         ];
         let start = start(&steps, 635);
-        assert_eq!((ms(&start.times), start.duration_ns), ([80, 45, 10, 20, 160, 315], 630 * MS));
+        assert_eq!((ms(&start.times), start.duration_ns), ([80, 45, 20, 10, 160, 315], 630 * MS));
         let processes: Vec<_> = start.processes.iter().map(|process| ms(&process.times)).collect();
         assert_eq!(processes, [[0, 120, 30, 0, 0, 0], [80, 0, 0, 60, 160, 320], [0, 120, 0, 0, 0, 0]]);
     }
@@ -627,8 +639,11 @@ mod tests {
             (330, 1, Some(Step::OtherCall)),
             (370, 1, Some(Step::OpensBytecode)),
             (5000, 1, Some(Step::OpensBytecode)),
+            // Python writes no bytecode, and the module computes.
+            (5000, 1, Some(Step::LacksBytecode)),
+            (6500, 1, Some(Step::OpensBytecode)),
         ];
-        let [before, _] = start(&steps, 6000).python;
+        let [before, _] = start(&steps, 7000).python;
         assert_eq!((before.imports_ns, before.compiling_ns), (60 * MS, 300 * MS));
     }
 }

@@ -30,9 +30,9 @@ use super::start::{End, Start};
 use super::start_end::StartEnd;
 use super::summary::Summary;
 use super::timeline::OSSC_PREFIX;
-use super::{load_poller, recorder, sampler, tensors, weights_finder};
+use super::{load_poller, sampler, weights_finder};
 use ossc_base::{error_chain, lock};
-use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes};
+use ossc_bpf::{MAX_WATCHED_FILES, PermissionMarks, ProbeEvent, Probes, Step, ThreadEvent, ThreadState};
 use ossc_sys::process::monotonic_ns;
 use ossc_sys::process_tree::ProcessTree;
 use ossc_sys::procfs;
@@ -78,7 +78,7 @@ async fn trace(caller: &mut Channel<Reply, Instruction>) -> Result<Reply, Error>
     };
     let files = files::collect_files(&config.paths, config.has_target())?;
 
-    let mut recorder = Recorder::new(&files, recorder::resolve_thread);
+    let mut recorder = Recorder::new(&files);
     recorder.paths.clone_from(&config.paths);
     let recorder = Arc::new(Mutex::new(recorder));
     let probes = start_probes(&config, &files, &recorder)?;
@@ -89,7 +89,8 @@ async fn trace(caller: &mut Channel<Reply, Instruction>) -> Result<Reply, Error>
     let start_end = config.ready.is_none().then(|| StartEnd::new(output.info.start_ns));
     if config.has_target() {
         // The sampler finds out what the program's sleeping threads wait for.
-        sampler::start(&recorder);
+        add_sleeping_threads(&config, &recorder);
+        sampler::start(&recorder, output.info.start_ns);
     }
     caller.send(&Reply::Done, &[]);
 
@@ -141,6 +142,32 @@ async fn begin(
 
     let info = TraceInfo { has_paths: !config.paths.is_empty(), ..TraceInfo::new(files, started, start_ns) };
     TraceOutput::begin(config, info, output_name, out, outputs.next())
+}
+
+/// Tells the sampler about the threads that `--pid` selects. The probes report a thread only when it runs, which a
+/// thread that hangs never does.
+fn add_sleeping_threads(config: &TraceConfig, recorder: &Mutex<Recorder>) {
+    for pid in
+        config.pids.iter().flat_map(|pid| Vec::from_iter(ProcessTree::new(*pid).poll().iter().copied()))
+    {
+        for tid in procfs::thread_ids(pid).unwrap_or_default() {
+            lock(recorder).live_threads.record(&asleep(pid, tid, ""), 0, is_ossc(pid));
+        }
+    }
+}
+
+/// If no thread has run during the whole trace, lets the start consist of the waits that the sampler has found.
+fn begin_with_sleeping_threads(recorder: &mut Recorder) {
+    if let Some(sample) = recorder.samples.all.first().filter(|_| !recorder.timeline.has_begun()) {
+        for wait in &sample.waits {
+            recorder.timeline.record(&asleep(wait.pid, wait.tid, &wait.process), 0);
+        }
+    }
+}
+
+fn asleep(pid: u32, tid: u32, process: &str) -> ThreadEvent {
+    let name = std::array::from_fn(|index| process.as_bytes().get(index).copied().unwrap_or(0));
+    ThreadEvent { pid, tid, at_ns: 0, step: Step::State(ThreadState::Asleep, name) }
 }
 
 /// Tells the probes to trace the program's process.
@@ -204,7 +231,11 @@ impl Session<'_> {
         redraw.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut time_limit = std::pin::pin!(sleep(config.duration.unwrap_or(Duration::MAX)));
 
-        let targets = Targets::of(config);
+        // When a service restarts, it gets a new cgroup at the same path, which the probes do not trace. The inode
+        // number tells the two apart.
+        let cgroups: Vec<_> =
+            config.cgroups.iter().filter_map(|path| Some((path, inode_of(path)?))).collect();
+        let has_cgroup = || cgroups.iter().any(|(path, inode)| inode_of(path) == Some(*inode));
         let mut is_program_running = !config.command.is_empty();
 
         loop {
@@ -221,7 +252,7 @@ impl Session<'_> {
                 () = &mut time_limit => return Ok(End::Stopped),
                 _ = tick.tick() => {
                     let is_starting = self.advance()?;
-                    if config.has_target() && !is_program_running && targets.are_gone(probes) {
+                    if config.has_target() && !is_program_running && !probes.has_live_pid() && !has_cgroup() {
                         return Ok(End::Exited);
                     }
                     // The trace ends with the program's start, unless the user named paths to trace.
@@ -267,6 +298,7 @@ impl Session<'_> {
             start_end.conclude(self.recorder, duration_ns);
         }
         let end = ended.as_ref().copied().unwrap_or(End::Stopped);
+        begin_with_sleeping_threads(&mut lock(self.recorder));
         lock(self.recorder).timeline.end(duration_ns, end);
 
         let dropped = probes.dropped();
@@ -287,10 +319,10 @@ impl Session<'_> {
 
         let descendants = lock(self.recorder).timeline.program_pids();
         let mut summary = Summary { blind_spots, ..self.summary(dropped, duration_ns) };
-        self.output.info.tensors = tensors::read(&self.output.info.files, &summary.files);
+        let written = written.and_then(|()| self.output.read_headers(&summary));
         summary.start = self.take_start();
         // Add the causes of the waits to the summary.
-        lock(self.recorder).explain(&mut summary);
+        lock(self.recorder).explain(&mut summary, &self.output.info);
 
         match written.and_then(|()| self.output.end(&summary)) {
             // A closed pipe is not an error: the process that read the output does not want the rest.
@@ -306,11 +338,10 @@ impl Session<'_> {
 
     /// Takes the explanation of the start out of the recorder.
     fn take_start(&self) -> Option<Start> {
-        let waits = lock(self.recorder).waits.longest(&self.output.info);
         let server = self.start_end.as_ref().map(StartEnd::server).unwrap_or_default();
 
         let timeline = std::mem::take(&mut lock(self.recorder).timeline);
-        timeline.finish().map(|start| Start { waits, server, ..start })
+        timeline.finish().map(|start| Start { server, ..start })
     }
 
     fn summary(&self, dropped: u64, duration_ns: u64) -> Summary {
@@ -322,37 +353,22 @@ impl Session<'_> {
     }
 }
 
-/// The processes and cgroups that are traced.
-struct Targets<'a> {
-    /// Each traced cgroup with its inode number. When a service restarts, it gets a new cgroup at the same path, which
-    /// the probes do not trace. The inode number tells the new cgroup from the traced cgroup.
-    cgroups: Vec<(&'a Path, u64)>,
-}
-
-impl<'a> Targets<'a> {
-    fn of(config: &'a TraceConfig) -> Self {
-        let cgroups = config.cgroups.iter().filter_map(|path| Some((path.as_path(), inode_of(path)?)));
-        Self { cgroups: cgroups.collect() }
-    }
-
-    /// Whether all processes have exited, and all cgroups were removed.
-    fn are_gone(&self, probes: &Probes) -> bool {
-        !probes.has_live_pid() && self.cgroups.iter().all(|(path, inode)| inode_of(path) != Some(*inode))
-    }
-}
-
 fn inode_of(path: &Path) -> Option<u64> {
     path.metadata().map(|metadata| metadata.ino()).ok()
 }
 
+fn is_ossc(pid: u32) -> bool {
+    procfs::name_of(pid).is_ok_and(|name| name.starts_with(OSSC_PREFIX))
+}
+
 /// Whether a process is an `ossc-agent run` that has yet to start its program.
 fn is_run_before_program(pid: u32) -> bool {
-    let is_ossc = |pid: &u32| procfs::name_of(*pid).is_ok_and(|name| name.starts_with(OSSC_PREFIX));
     let arguments = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let subcommand = arguments.split(|byte| *byte == 0).nth(1);
 
     // The program has not started as long as the process and all its descendants have ossc's name.
-    subcommand.is_some_and(|word| word == b"run") && ProcessTree::new(pid).poll().iter().all(is_ossc)
+    subcommand.is_some_and(|word| word == b"run")
+        && ProcessTree::new(pid).poll().iter().all(|pid| is_ossc(*pid))
 }
 
 /// Starts the probes for these files, and connects them to the recorder.
@@ -373,6 +389,7 @@ fn start_probes(
         ProbeEvent::Access(access) => lock(&recorder).record(access),
         ProbeEvent::Stall(stall) => lock(&recorder).record_stall(&stall),
         ProbeEvent::Thread(event) => lock(&recorder).record_step(&event),
+        ProbeEvent::Touch { tid, offset } => drop(lock(&recorder).touches.insert(tid, offset)),
         ProbeEvent::Holes(_) => {}
     };
 

@@ -9,15 +9,15 @@
 use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io::Read as _;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use nix::libc::{O_PATH, S_IWUSR};
+use nix::libc::O_PATH;
 use tokio::task::spawn_blocking;
 
-use super::files::TracedFile;
+use super::files::{TracedFile, as_seen_by};
 use super::pace::Pace;
 use super::recorder::Recorder;
 use ossc_base::lock;
@@ -39,12 +39,6 @@ struct Candidate {
     is_mapped: bool,
 }
 
-/// The state that is kept between polls: the paths that were already examined, and the timing of the polls.
-struct Scanner {
-    seen: HashSet<PathBuf>,
-    pace: Pace,
-}
-
 /// Polls the program's files, and adds the weights among them to the trace.
 ///
 /// Runs until it is cancelled, and returns only after an internal failure.
@@ -52,19 +46,16 @@ struct Scanner {
 /// File system calls run on other threads, because they can block. A mount may hang, and ossc itself delays the reads
 /// of bytes that are still being downloaded.
 pub(super) async fn follow(recorder: &Mutex<Recorder>, probes: &Probes) -> Option<()> {
-    let mut scanner =
-        Scanner { seen: HashSet::new(), pace: Pace::new(PAUSE_RATIO, MIN_PAUSE..=Duration::MAX) };
+    let mut seen = HashSet::new();
+    let mut pace = Pace::new(PAUSE_RATIO, MIN_PAUSE..=Duration::MAX);
     loop {
-        tokio::time::sleep(scanner.pace.remaining()).await;
+        tokio::time::sleep(pace.remaining()).await;
 
         let pids = lock(recorder).timeline.program_pids();
-        // The scanner moves to the other thread, and comes back together with the result.
-        let scan = move || {
-            let candidates = scanner.pace.run(|| new_files(&pids, &mut scanner.seen));
-            (scanner, candidates)
-        };
-        let (returned_scanner, candidates) = spawn_blocking(scan).await.ok()?;
-        scanner = returned_scanner;
+        // The state moves to the other thread, and comes back together with the result.
+        let scan = move || (pace.run(|| new_files(&pids, &mut seen)), pace, seen);
+        let candidates;
+        (candidates, pace, seen) = spawn_blocking(scan).await.ok()?;
 
         for Candidate { file, handle, is_mapped } in candidates {
             // The probes may already watch the file. For example, a file in a model hub's cache has no extension
@@ -104,7 +95,7 @@ fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
 
         for procfs::OpenFile { link, target } in procfs::open_files(pid) {
             // For a socket or a pipe, the target is a text such as `pipe:[123]`, and not an absolute path.
-            if target.is_absolute() && !seen.contains(&target) && !is_open_for_writing(&link) {
+            if target.is_absolute() && !seen.contains(&target) && !procfs::is_open_for_writing(&link) {
                 seen.insert(target.clone());
                 candidates.extend(examine(pid, target));
             }
@@ -115,7 +106,7 @@ fn new_files(pids: &[u32], seen: &mut HashSet<PathBuf>) -> Vec<Candidate> {
 
 /// Opens `path` as the process `pid` sees it. Returns `None` unless it is a regular file of at least [`MIN_BYTES`].
 fn examine(pid: u32, path: PathBuf) -> Option<Candidate> {
-    let through_process = PathBuf::from(format!("/proc/{pid}/root{}", path.display()));
+    let through_process = as_seen_by(pid, &path);
     let handle = OpenOptions::new().read(true).custom_flags(O_PATH).open(&through_process).ok()?;
 
     let metadata = handle.metadata().ok()?;
@@ -132,13 +123,7 @@ fn is_library(path: &Path) -> bool {
     name.ends_with(".so") || name.contains(".so.")
 }
 
-/// Whether a link in /proc/PID/fd stands for a descriptor that is open for writing, as during a download. The link's
-/// own permissions show the descriptor's access mode (proc_pid_fd(5)).
-fn is_open_for_writing(link: &Path) -> bool {
-    link.symlink_metadata().is_ok_and(|metadata| metadata.permissions().mode() & S_IWUSR != 0)
-}
-
-fn starts_like_weights(path: &Path) -> bool {
+pub(super) fn starts_like_weights(path: &Path) -> bool {
     let mut first_bytes = [0; 16];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut first_bytes));
     read.is_ok() && suffix_of_format(&first_bytes).is_some()

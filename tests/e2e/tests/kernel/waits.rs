@@ -48,16 +48,15 @@ fn a_trace_names_sleeps_hosts_and_locks_slow() -> anyhow::Result<()> {
     let start = records.find(|record| record["type"] == "start").context("no start is explained")?;
     let causes = start["causes"].as_array().context("no causes")?;
 
-    for (kind, field, text) in [
-        ("sleep", "name", "python3"),
-        ("connect", "name", "hub.test:"),
-        ("stale_lock", "name", "/stale.lock"),
-        ("lock", "detail", "flock "),
+    for (row, field, text) in [
+        ("sleep", "process", "python3"),
+        ("network", "name", "connecting to hub.test:"),
+        ("lock", "name", "/stale.lock"),
+        ("lock", "detail", "held by flock "),
     ] {
-        let is_named = |cause: &Value| {
-            cause["kind"] == kind && cause[field].as_str().is_some_and(|it| it.contains(text))
-        };
-        ensure!(causes.iter().any(is_named), "no {kind} with {text}: {summary}");
+        let is_named =
+            |cause: &Value| cause["row"] == row && cause[field].as_str().is_some_and(|it| it.contains(text));
+        ensure!(causes.iter().any(is_named), "no {row} with {text}: {summary}");
     }
     println!("{summary}");
     Ok(())

@@ -39,6 +39,16 @@ def backwards():
             os.pread(file.fileno(), end - start, 8 + header + start)
 
 
+def shuffled():
+    """Copies the tensors out of a mapping, and then touches the first byte of one that begins within a page."""
+    with open(weights, "rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as mapped:
+        header = int.from_bytes(file.read(8), "little")
+        offsets = sorted(tensor["data_offsets"] for tensor in json.loads(file.read(header)).values())
+        for start, end in (offsets[index] for index in (2, 4, 0)):
+            mapped[8 + header + start : 8 + header + end]
+        return mapped[8 + header + offsets[7][0]]
+
+
 def module():
     __import__("large")
 

@@ -57,6 +57,12 @@ impl Traced {
         number(&self.record("start")["rows_ns"][row])
     }
 
+    /// The largest cause of a row.
+    fn cause(&self, row: &str) -> anyhow::Result<&Value> {
+        let causes = self.record("start")["causes"].as_array().context("no causes")?;
+        causes.iter().find(|cause| cause["row"] == row).with_context(|| format!("no {row} in {causes:?}"))
+    }
+
     fn cost(&self, step: &str, clock: &str) -> f64 {
         number(&self.costs[step][clock])
     }
@@ -72,10 +78,6 @@ impl Traced {
     fn until(&self, step: &str) -> f64 {
         let began = number(&self.record("trace")["monotonic_ns"]) + number(&self.record("start")["begin_ns"]);
         self.cost(step, "ended") - began
-    }
-
-    fn advises(&self, cause: &str) -> bool {
-        self.record("start")["advice"].as_array().is_some_and(|all| all.iter().any(|it| it["cause"] == cause))
     }
 
     fn expect(&self, what: &str, traced: f64, measured: f64) -> anyhow::Result<()> {
@@ -158,16 +160,18 @@ impl Cgroup {
         Self::below(roots.into_iter().find(|root| root.is_dir()).context("no cgroups")?)
     }
 
-    /// With a quota of 40 ms in each 100 ms, in cgroups of version 1 or 2.
+    /// With a quota of 40 ms in each 100 ms, in cgroups of version 1 or 2. Its weight lets it reach the quota on a busy
+    /// machine too.
     fn with_quota() -> anyhow::Result<Self> {
         let root = Path::new("/sys/fs/cgroup");
-        let (cgroup, file) = if root.join("cpu").is_dir() {
-            (Self::below(&root.join("cpu"))?, "cpu.cfs_quota_us")
+        let (cgroup, quota, weight) = if root.join("cpu").is_dir() {
+            (Self::below(&root.join("cpu"))?, "cpu.cfs_quota_us", "cpu.shares")
         } else {
             fs::write(root.join("cgroup.subtree_control"), "+cpu")?;
-            (Self::below(root)?, "cpu.max")
+            (Self::below(root)?, "cpu.max", "cpu.weight")
         };
-        fs::write(cgroup.0.join(file), "40000")?;
+        fs::write(cgroup.0.join(quota), "40000")?;
+        fs::write(cgroup.0.join(weight), "10000")?;
         Ok(cgroup)
     }
 
@@ -212,7 +216,6 @@ fn computing_sleep_and_missing_bytecode_are_told_apart_slow() -> anyhow::Result<
     let compiled = disk.trace(&[], "module")?;
     let saved = traced.cost("module", "running") - compiled.cost("module", "running");
     ensure!(saved > number(&start["python"][0]["compiling_ns"]) / 2.0, "bytecode has saved {saved} ns");
-    ensure!(!compiled.advises("bytecode"), "{}", compiled.record("start"));
     Ok(())
 }
 
@@ -226,7 +229,8 @@ fn a_quota_is_time_waiting_for_a_processor_slow() -> anyhow::Result<()> {
     let during_step = traced.cost("busy", "wall") - traced.computing("busy", "running").end();
     let since_begin = traced.until("busy") - traced.cost("busy", "run");
     traced.expect_within("processor", traced.row("processor"), during_step..=since_begin)?;
-    ensure!(traced.record("start")["advice"][0]["cause"] == "processor");
+    let cause = &traced.record("start")["causes"][0];
+    ensure!(cause["name"] == format!("the CPU limit of {} (0.40 CPUs)", quota.0.display()), "{cause}");
     Ok(())
 }
 
@@ -238,14 +242,39 @@ fn a_slow_disk_has_its_row_and_the_names_of_tensors_slow() -> anyhow::Result<()>
     let traced = disk.trace(&slow.wrapper().each_ref().map(String::as_str), "sleep backwards")?;
     traced.expect("disk", traced.row("disk"), traced.cost("backwards", "asleep"))?;
     traced.expect("sleep", traced.row("sleep"), traced.cost("sleep", "asleep"))?;
-    let wait = &traced.record("start")["waits"][0];
+    let wait = traced.cause("disk")?;
     let has_tensor = wait["tensor"].as_str().is_some_and(|name| name.starts_with("layers.00"));
-    ensure!(wait["row"] == "disk" && wait["name"] == WEIGHTS && has_tensor, "{wait}");
+    ensure!(wait["detail"] == WEIGHTS && has_tensor, "{wait}");
 
     let cached = disk.program(&[&agent()?, "trace", "--path", "."], "backwards")?.output()?;
     let text = String::from_utf8(cached.stdout)?;
     let names = "  tensors  layers.007.weight, layers.006.weight, ..., layers.000.weight\n";
     ensure!(text.contains(names) && text.contains("\nEnded after "), "{text}");
+    Ok(())
+}
+
+/// Only x86-64 reports which byte a page fault touched.
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn text_and_perfetto_name_the_mapped_tensors_in_the_order_of_their_use() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    // The tensors are larger than the most that a fault maps, so each of them causes a fault.
+    write_safetensors(&disk.path(WEIGHTS), 1, 8, 4 << 20)?;
+    let expected = [2, 4, 0, 7].map(|index| format!("layers.00{index}.weight"));
+
+    for format in ["text", "perfetto"] {
+        let trace = [&agent()?, "trace", "--path", WEIGHTS, "--format", format];
+        let output = String::from_utf8(disk.program(&trace, "shuffled")?.output()?.stdout)?;
+
+        let faults =
+            output.lines().filter(|line| line.contains("  fault  ") || line.contains(r#""cat":"fault""#));
+        let mut names: Vec<_> = faults
+            .flat_map(|line| line.split([' ', '"']))
+            .filter(|word| word.starts_with("layers."))
+            .collect();
+        names.dedup();
+        ensure!(names == expected, "{output}");
+    }
     Ok(())
 }
 
@@ -294,8 +323,10 @@ fn expect_wait(
 
     // The program as a whole has also waited for `run` to start it.
     ensure!((0.9 * waited..1.1 * waited + traced.until("announce")).contains(&traced.row("model")));
-    traced.expect("the longest wait", number(&start["waits"][0]["waited_ns"]), waited)?;
-    ensure!(start["waits"][0]["name"] == SHARDS[0], "{}", start["waits"]);
+    let cause = traced.cause("model")?;
+    traced.expect_within("the cause", number(&cause["waited_ns"]), waited..=traced.row("model"))?;
+    let file = if way == "locks" { ".lock" } else { SHARDS[0] };
+    ensure!(format!("{} {}", cause["name"], cause["detail"]).contains(file), "{cause}");
     ensure!(start["weights_ns"].is_u64() && traced.record("arrival").is_object(), "no access, or no arrival");
     Ok(traced)
 }

@@ -6,7 +6,9 @@ The first argument names a function of this file, and the others are its argumen
 import concurrent.futures
 import contextlib
 import fcntl
+import hashlib
 import mmap
+import multiprocessing
 import os
 import signal
 import socket
@@ -122,6 +124,85 @@ def await_event():
     threading.Event().wait(PATIENCE)
 
 
+def write_log():
+    sys.stderr.write("loading\n" * 100_000)
+
+
+def with_unread_log(kind, *command):
+    """Runs a command whose stderr is a pipe or a FIFO, and reads that only late."""
+    if kind == "fifo":
+        os.mkfifo("log")
+        reader = os.open("log", os.O_RDONLY | os.O_NONBLOCK)
+        writer = os.open("log", os.O_WRONLY)
+        os.set_blocking(reader, True)
+    else:
+        reader, writer = os.pipe()
+
+    with subprocess.Popen(command, stderr=writer):
+        os.close(writer)
+        os.read(reader, 1)
+        time.sleep(PATIENCE)
+        while os.read(reader, BLOCK):
+            pass
+
+
+def download(path, first_bytes):
+    address = ("127.0.0.1", os.environ["PORT"])
+    with socket.create_connection(address) as connection, open(path, "wb") as file:
+        file.write(first_bytes.encode())
+        while block := connection.recv(BLOCK):
+            file.write(block)
+
+
+def with_slow_server(*command):
+    """Runs a command beside a server that sends zeros slowly, at the port `PORT`."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        os.environ["PORT"] = str(server.getsockname()[1])
+        with subprocess.Popen(command), server.accept()[0] as client:
+            for _ in range(30):
+                client.sendall(bytes(BLOCK))
+                time.sleep(0.05)
+
+
+def ask_daemon(path):
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(PATIENCE)
+        connection.connect(path)
+        connection.recv(1)
+
+
+def ask_in_worker(path):
+    with multiprocessing.get_context("fork").Pool(3) as pool:
+        pool.apply(ask_daemon, [path])
+
+
+def await_stopped_child():
+    with subprocess.Popen(["sleep", "0.5"]) as child:
+        child.send_signal(signal.SIGSTOP)
+        threading.Timer(PATIENCE, child.send_signal, [signal.SIGCONT]).start()
+
+
+def hash_on_one_cpu(path):
+    """Pins four busy threads to one CPU, and writes how long each has waited for it."""
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    weights = bytes(100 << 20)
+
+    def note_delay():
+        with open("/proc/thread-self/schedstat") as counters, open(path, "a") as file:
+            print(counters.read().split()[1], file=file)
+
+    def load():
+        hashlib.sha512(weights)
+        note_delay()
+
+    loaders = [threading.Thread(target=load) for _ in range(4)]
+    for loader in loaders:
+        loader.start()
+    for loader in loaders:
+        loader.join()
+    note_delay()
+
+
 def serve_names(server):
     """Resolves the names that begin with `hub` to 127.0.0.2, and ignores all other queries."""
     while True:
@@ -137,7 +218,7 @@ def serve_names(server):
 def with_network(*command):
     """Runs a command in this new network and mount namespace, beside a name server and a hub.
 
-    The hub drops the connections to port 443, stays silent on port 444, and answers on port 445.
+    The hub drops the connections to port 443, and stays silent on port 444.
     """
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     settings = {
@@ -158,9 +239,7 @@ def with_network(*command):
         socket.create_server(("127.0.0.2", 443), backlog=0),
         socket.create_connection(("127.0.0.2", 443)),
         socket.create_server(("127.0.0.2", 444)),
-        socket.create_server(("127.0.0.2", 445)) as hub,
     ):
-        threading.Thread(target=lambda: hub.accept()[0].close(), daemon=True).start()
         os._exit(subprocess.run(command, check=False).returncode)
 
 

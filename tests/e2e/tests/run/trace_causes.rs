@@ -1,7 +1,7 @@
 //! Tests that `ossc-agent trace` names the causes of slow starts that people have reported.
 //!
-//! Each test plants one cause, and checks the largest row, its name and the advice. Then it follows the advice, and
-//! checks that the cause is gone. A CPU quota and missing bytecode are planted in `trace`.
+//! Each test plants one cause, and checks the largest row, its evidence and the advice. A CPU quota and missing bytecode
+//! are planted in `trace`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use anyhow::{Context, ensure};
 use e2e::agent::Build;
 use e2e::io_cgroup::IoCgroup;
 use e2e::origin::ModelFile;
+use e2e::process::Process;
 use e2e::scratch::{FileSystem, Scratch, run};
 use e2e::{page_cache, python};
 use oss_server::Config;
@@ -55,16 +56,17 @@ impl Explained {
         Ok(())
     }
 
-    /// Checks that no wait of this kind is left.
-    fn expect_no(&self, kind: &str) -> anyhow::Result<()> {
+    /// Checks that no cause has this text in its row or its name.
+    fn expect_no(&self, text: &str) -> anyhow::Result<()> {
         let causes = self.start["causes"].as_array().context("no causes")?;
-        ensure!(causes.iter().all(|cause| cause["kind"] != kind), "{causes:?}");
+        let has_text = |cause: &Value| format!("{} {}", cause["row"], cause["name"]).contains(text);
+        ensure!(!causes.iter().any(has_text), "{causes:?}");
         Ok(())
     }
 
     fn advice(&self) -> Vec<&str> {
         let advice = self.start["advice"].as_array().into_iter().flatten();
-        advice.filter_map(|piece| piece["cause"].as_str()).filter(|cause| *cause != "processor").collect()
+        advice.filter_map(|piece| piece["cause"].as_str()).collect()
     }
 }
 
@@ -128,7 +130,7 @@ impl Share {
     }
 
     fn line(&self, file: &str) -> String {
-        format!("of that, the mount {} (fuse): {file}", self.0.path().display())
+        format!(": {} (fuse), {file}", self.0.path().display())
     }
 }
 
@@ -185,9 +187,9 @@ fn weights_that_are_mapped_from_a_share_name_the_mount_slow() -> anyhow::Result<
     // Only x86-64 reports the addresses of page faults.
     let traced = disk.trace(&["map_file", "share/model.gguf"])?;
     if cfg!(target_arch = "x86_64") {
-        traced.expect("disk", &share.line(WEIGHTS), &["mount"])?;
+        traced.expect("disk", &share.line(WEIGHTS), &[])?;
     }
-    disk.trace(&["map_file", WEIGHTS])?.expect_no("mount")
+    disk.trace(&["map_file", WEIGHTS])?.expect_no("fuse")
 }
 
 /// vllm-project/vllm, issue 5405. With `direct_io`, as in ossfs, the reader's sleep is an ordinary one.
@@ -195,7 +197,7 @@ fn weights_that_are_mapped_from_a_share_name_the_mount_slow() -> anyhow::Result<
 fn weights_that_are_read_from_a_share_name_the_mount_slow() -> anyhow::Result<()> {
     let disk = Disk::new()?;
     let share = Share::mount(&disk, &["-o", "direct_io"])?;
-    disk.trace(&["read_file", "share/model.gguf"])?.expect("disk", &share.line(WEIGHTS), &["mount"])
+    disk.trace(&["read_file", "share/model.gguf"])?.expect("disk", &share.line(WEIGHTS), &[])
 }
 
 /// ipython/ipython, issue 8991. Each of the many waits is short.
@@ -211,11 +213,8 @@ fn packages_on_a_share_name_the_mount_slow() -> anyhow::Result<()> {
     let traced = disk.trace(&["import_all", "share/packages"])?;
     ensure!(traced.start["causes"][0]["details"].as_u64() > Some(1), "only one file is named");
 
-    // The modules also lack bytecode, which may be worth advice.
-    let advice = if traced.advice().len() == 1 { &["mount"][..] } else { &["mount", "bytecode"] };
-
     // No file stands out, so the summary may name a module, its missing bytecode, or the folder.
-    traced.expect("disk", &share.line("packages"), advice)
+    traced.expect("disk", &share.line("packages"), &[])
 }
 
 /// huggingface/transformers, pull request 1568.
@@ -225,13 +224,9 @@ fn a_hub_that_does_not_answer_is_named_slow() -> anyhow::Result<()> {
     let network = [words(&["unshare", "--net", "--mount"]), engine(&["with_network"])?].concat();
     let ask = |host, port| disk.trace_with(&network, &[], &["ask_hub", host, port]);
 
-    ask("hub.test", "443")?.expect("network", "connecting to hub.test:443", &["network"])?;
-    ask("unknown.test.", "443")?.expect("network", "resolving unknown.test", &["network"])?;
-    ask("hub.test", "444")?.expect("network", "the connection to hub.test:444", &[])?;
-
-    let reachable = ask("hub.test", "445")?;
-    ensure!(!reachable.advice().contains(&"network"));
-    Ok(())
+    ask("hub.test", "443")?.expect("network", "connecting to hub.test:443", &[])?;
+    ask("unknown.test.", "443")?.expect("network", "resolving unknown.test, at 127.0.0.1:53", &[])?;
+    ask("hub.test", "444")?.expect("network", ": hub.test:444", &[])
 }
 
 #[test]
@@ -241,11 +236,13 @@ fn the_connection_of_a_background_thread_is_not_blamed_slow() -> anyhow::Result<
     let port = silent_host.local_addr()?.port().to_string();
 
     let traced = disk.trace(&["ask_in_background", "127.0.0.1", &port])?;
-    traced.expect("idle", "  idle\n", &[])?;
+    traced.expect("sleep", " in clock_nanosleep", &[])?;
+    let (_, others) = traced.text.split_once("Other waits").context("the other waits are missing")?;
+    ensure!(others.contains(&format!(" in recvfrom: 127.0.0.1:{port}")));
 
     // The thread does wake the main thread once, when it starts. One sample may therefore blame its connection.
     let row = |name: &str| traced.start["rows_ns"][name].as_u64().unwrap_or(0);
-    ensure!(row("network") < row("idle") / 4, "the connection is blamed");
+    ensure!(row("network") < row("sleep") / 4, "the connection is blamed");
     Ok(())
 }
 
@@ -256,34 +253,15 @@ fn the_stale_lock_of_a_build_is_named_slow() -> anyhow::Result<()> {
     let lock = disk.path("lock");
     fs::write(&lock, "")?;
 
-    let line = format!("{}, which no process has open", lock.display());
-    disk.trace(&["build_once", "lock"])?.expect("lock", &line, &["lock"])?;
+    let line = format!("{}, which no process on this machine holds", lock.display());
+    disk.trace(&["build_once", "lock"])?.expect("lock", &line, &[])?;
 
-    // The lock of a running build must not be removed.
     let build = words(&["flock", "--close", "lock"]);
     let held = disk.trace_with(&build, &[], &["build_once", "lock"])?;
-    held.expect("lock", "/lock, held by flock ", &["lock"])?;
-    held.expect_no("stale_lock")?;
+    held.expect("lock", "/lock, held by flock ", &[])?;
 
     fs::remove_file(&lock)?;
-    disk.trace(&["build_once", "lock"])?.expect_no("stale_lock")
-}
-
-#[test]
-fn a_pid_file_is_stale_only_without_its_owner_slow() -> anyhow::Result<()> {
-    let disk = Disk::new()?;
-    // The holder search would take the open `lock` of another test for this file in another container.
-    let lock = disk.path("pid.lock");
-    let owner = std::process::id();
-    fs::write(&lock, format!("{owner}\n"))?;
-
-    let held = disk.trace(&["build_once", "pid.lock"])?;
-    held.expect("lock", &format!(" {owner} release {}", lock.display()), &["lock"])?;
-    held.expect_no("stale_lock")?;
-
-    // A file that is older than this process was written by an earlier process with the same id.
-    fs::File::open(&lock)?.set_modified(std::time::UNIX_EPOCH)?;
-    disk.trace(&["build_once", "pid.lock"])?.expect("lock", "only if that process has exited", &["lock"])
+    disk.trace(&["build_once", "lock"])?.expect_no("lock")
 }
 
 #[test]
@@ -293,7 +271,7 @@ fn a_lock_is_named_with_its_holder_slow() -> anyhow::Result<()> {
     let line = format!("{}, held by flock ", disk.path("cache.lock").display());
 
     for function in ["poll_lock", "await_lock"] {
-        disk.trace_with(&holder, &[], &[function, "cache.lock"])?.expect("lock", &line, &["lock"])?;
+        disk.trace_with(&holder, &[], &[function, "cache.lock"])?.expect("lock", &line, &[])?;
     }
     disk.trace(&["poll_lock", "cache.lock"])?.expect_no("lock")
 }
@@ -314,9 +292,9 @@ fn a_memory_limit_that_evicts_the_weights_is_named_slow() -> anyhow::Result<()> 
 
     let limited = trace()?;
     let line = format!("the memory limit of {} (40.0 MiB)", cgroup.path.display());
-    ensure!(limited.text.contains(&line) && limited.advice() == ["memory"], "{:?}", limited.advice());
+    ensure!(limited.text.contains(&line) && limited.advice().is_empty(), "{:?}", limited.advice());
     if cgroup.limit_file != "memory.max" {
-        limited.expect("memory", &line, &["memory"])?;
+        limited.expect("memory", &line, &[])?;
     }
 
     cgroup.set_limit("200M")?;
@@ -338,13 +316,8 @@ fn many_runs_of_a_compiler_are_one_line_slow() -> anyhow::Result<()> {
     let long_runs = compilers.filter(|process| process["duration_ns"].as_u64() > Some(quarter_ns)).count();
     let runs = 40 - long_runs;
 
-    traced.expect("before_weights", &format!("of that, {runs} runs of md5sum"), &[])?;
+    traced.expect("before_weights", &format!("  {runs} x md5sum "), &[])?;
     ensure!(traced.text.contains("Processes (41 of 41)"));
-    ensure!(traced.text.contains(&format!("  {runs} x md5sum ")));
-
-    let computing = traced.start["rows_ns"]["before_weights"].as_u64().context("no computing")?;
-    let share = traced.start["programs"][0]["share_ns"]["before_weights"].as_u64().context("no share")?;
-    ensure!((computing / 2..computing).contains(&share), "{share} of {computing} ns");
     Ok(())
 }
 
@@ -355,12 +328,13 @@ fn unpacking_an_environment_is_writing_slow() -> anyhow::Result<()> {
     fs::File::open(disk.path(WEIGHTS))?.sync_all()?;
     let slow = IoCgroup::with_write_limit(disk.0.path(), SLOW_RATE)?;
 
-    let line = format!("writing to {} (ext4): library-", disk.0.path().display());
-    disk.trace_with(&[], &slow.wrapper(), &["unpack", "."])?.expect("disk", &line, &["writes"])?;
+    let line = format!(": {} (ext4), library-", disk.0.path().display());
+    disk.trace_with(&[], &slow.wrapper(), &["unpack", "."])?.expect("disk", &line, &[])?;
 
     let memory = Scratch::mounted(FileSystem::Tmpfs, 16 << 20)?;
     let faster = memory.path().display().to_string();
-    disk.trace_with(&[], &slow.wrapper(), &["unpack", &faster])?.expect_no("write")
+    disk.trace_with(&[], &slow.wrapper(), &["unpack", &faster])?
+        .expect_no(&disk.0.path().display().to_string())
 }
 
 /// NVIDIA/nvtrust, issue 113. The device is the throttled disk of this test.
@@ -374,7 +348,7 @@ fn a_slow_driver_is_named_by_its_device_slow() -> anyhow::Result<()> {
 
     let traced =
         disk.trace_with(&[], &slow.wrapper(), &["read_directly", &device, &WEIGHTS_BYTES.to_string()])?;
-    traced.expect("device", &format!("of that, {device}\n"), &[])
+    traced.expect("device", &format!(": {device} ["), &[])
 }
 
 /// ggml-org/llama.cpp, pull request 18012.
@@ -384,11 +358,11 @@ fn the_page_cache_is_advised_only_for_reads_that_use_it_slow() -> anyhow::Result
     page_cache::drop_cache(&disk.path(WEIGHTS))?;
     let slow = IoCgroup::with_read_limit(disk.0.path(), SLOW_RATE)?;
     let trace = |function: &[&str]| disk.trace_with(&[], &slow.wrapper(), function);
-    let file = format!("from {} (ext4): {WEIGHTS}", disk.0.path().display());
+    let file = format!(": {} (ext4), {WEIGHTS}", disk.0.path().display());
 
     let direct = trace(&["read_directly", WEIGHTS, &WEIGHTS_BYTES.to_string()])?;
-    direct.expect("disk", &format!("reading with O_DIRECT {file}"), &[])?;
-    trace(&["read_file", WEIGHTS])?.expect("disk", &format!("reading {file}"), &["disk"])?;
+    direct.expect("disk", &format!("{file} with O_DIRECT"), &[])?;
+    trace(&["read_file", WEIGHTS])?.expect("disk", &format!(" in read{file}"), &["disk"])?;
 
     page_cache::drop_cache(&disk.path(WEIGHTS))?;
     run(Command::new(Build::UnderTest.binary()?).arg("warm").arg(disk.path(WEIGHTS)))?;
@@ -398,12 +372,102 @@ fn the_page_cache_is_advised_only_for_reads_that_use_it_slow() -> anyhow::Result
 }
 
 #[test]
-fn an_unknown_wait_stays_idle_or_names_the_child_slow() -> anyhow::Result<()> {
+fn a_wait_without_an_object_has_its_call_slow() -> anyhow::Result<()> {
     let disk = Disk::new()?;
-    disk.trace(&["await_event"])?.expect("idle", "  idle\n", &[])?;
+    disk.trace(&["await_event"])?.expect("idle", " in futex", &[])?;
 
     let script = words(&["sh", "-c", r#"output=$("$0" "$@")"#]);
-    disk.trace_with(&[], &script, &["await_event"])?.expect("child", "of that, python", &[])
+    disk.trace_with(&[], &script, &["await_event"])?.expect(
+        "pipe",
+        "sh in read: a pipe, to be written by python",
+        &[],
+    )
+}
+
+#[test]
+fn a_full_pipe_is_named_with_its_reader_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let fifo = disk.path("log").display().to_string();
+
+    for (kind, name) in [("pipe", "a pipe"), ("fifo", fifo.as_str())] {
+        let late_reader = engine(&["with_unread_log", kind])?;
+        let traced = disk.trace_with(&late_reader, &[], &["write_log"])?;
+        traced.expect("pipe", &format!(" in write: {name}, full, to be read by python"), &[])?;
+
+        let wait = &traced.start["thread_waits"][0];
+        ensure!(wait["call"] == "write" && wait["name"] == name && wait["tid"] == wait["pid"], "{wait}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_download_gets_advice_only_if_it_is_of_weights_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let server = engine(&["with_slow_server"])?;
+
+    // The second name is a temporary one, so the file is recognized by its first bytes.
+    for (name, first_bytes, advice) in [
+        ("new.gguf", "-", &["download"][..]),
+        ("blob.incomplete", "GGUF", &["download"]),
+        ("torch.whl", "PK", &[]),
+    ] {
+        let traced = disk.trace_with(&server, &[], &["download", name, first_bytes])?;
+        traced.expect("network", ", served by python", advice)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_wait_of_a_worker_process_is_followed_to_a_unix_socket_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let socket = disk.path("daemon.sock").display().to_string();
+    let _silent_daemon = std::os::unix::net::UnixListener::bind(&socket)?;
+
+    disk.trace(&["ask_in_worker", &socket])?.expect("network", &format!(": {socket}, served by "), &[])
+}
+
+#[test]
+fn a_stopped_process_is_named_slow() -> anyhow::Result<()> {
+    Disk::new()?.trace(&["await_stopped_child"])?.expect("kernel", "sleep in a stop by a signal", &[])
+}
+
+#[test]
+fn a_process_that_hangs_from_before_the_trace_is_explained() -> anyhow::Result<()> {
+    let cat = Process::spawn(Command::new("cat").stdin(Stdio::piped()))?;
+    let pid = cat.pid()?.to_string();
+    let mut trace = Command::new(Build::UnderTest.binary()?);
+
+    let text = String::from_utf8(trace.args(["trace", "--duration", "1", "--pid", &pid]).output()?.stdout)?;
+    ensure!(text.contains("of that, cat in read: a pipe, to be written by "), "{text}");
+    Ok(())
+}
+
+#[test]
+fn threads_on_one_cpu_wait_as_long_as_the_kernel_counts_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    let traced = disk.trace(&["hash_on_one_cpu", "delays"])?;
+    ensure!(traced.text.contains(": allowed on CPU ") && traced.text.contains(" page faults, "));
+    ensure!(traced.advice().is_empty());
+
+    let delays = fs::read_to_string(disk.path("delays"))?;
+    let counted: f64 = delays.lines().map(str::parse::<f64>).sum::<Result<_, _>>()?;
+    let shown = traced.start["processes"][0]["rows_ns"]["processor"].as_f64().context("no wait")?;
+    ensure!((0.9 * counted..1.2 * counted).contains(&shown), "{shown} ns, but the kernel counted {counted}");
+    Ok(())
+}
+
+#[test]
+fn a_module_that_computes_is_not_taken_for_missing_bytecode_slow() -> anyhow::Result<()> {
+    let disk = Disk::new()?;
+    fs::create_dir(disk.path("app"))?;
+    let module =
+        "import time\nend = time.thread_time() + 1.2\nwhile time.thread_time() < end: pass\nimport json\n";
+    fs::write(disk.path("app/module.py"), module)?;
+
+    let traced = disk.trace(&["import_all", "app"])?;
+    traced.expect("before_weights", "    user ", &[])?;
+    ensure!(traced.start["python"][0]["compiling_ns"].as_u64() < Some(1_000_000_000));
+    Ok(())
 }
 
 #[test]

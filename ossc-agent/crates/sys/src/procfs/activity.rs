@@ -6,11 +6,13 @@
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 
 use super::{field, read};
 
-/// The state `TCP_LISTEN` (include/net/tcp_states.h), as /proc/PID/net/tcp shows it.
+/// The states `TCP_SYN_SENT` and `TCP_LISTEN` (include/net/tcp_states.h), as /proc/PID/net/tcp shows them.
+const SYN_SENT: &str = "02";
 const LISTEN: &str = "0A";
 
 /// Returns the name of the kernel function in which a busy thread waits (proc_pid_wchan(5)).
@@ -34,6 +36,13 @@ pub struct OpenFile {
     pub target: PathBuf,
 }
 
+/// Whether a link in /proc/PID/fd stands for a descriptor that is open for writing. The link's own permissions show the
+/// descriptor's access mode (proc_pid_fd(5)).
+#[must_use]
+pub fn is_open_for_writing(link: &Path) -> bool {
+    link.symlink_metadata().is_ok_and(|metadata| metadata.permissions().mode() & libc::S_IWUSR != 0)
+}
+
 /// The file descriptors of a process. The list is empty if they cannot be read.
 #[must_use]
 pub fn open_files(pid: u32) -> Vec<OpenFile> {
@@ -46,40 +55,75 @@ pub fn open_files(pid: u32) -> Vec<OpenFile> {
 ///
 /// This is the slow way, for the cases in which [`crate::listeners`] has no other.
 pub(crate) fn tcp_listeners(pid: u32) -> impl Iterator<Item = (PathBuf, SocketAddr)> {
-    let tables =
-        ["tcp", "tcp6"].into_iter().flat_map(move |name| File::open(format!("/proc/{pid}/net/{name}")));
     // Stop at the first line that is not a listener, because the tables show listeners before connections
     // (Documentation/networking/proc_net_tcp.rst).
-    tables
-        .flat_map(|table| BufReader::new(table).lines().skip(1).map_while(|line| parse_listener(&line.ok()?)))
+    let listeners = move |table| sockets(pid, table).take_while(|socket| socket.is_listening);
+    ["tcp", "tcp6"].into_iter().flat_map(listeners).map(|socket| (socket.name, socket.local))
 }
 
-/// Parses `SLOT: ADDRESS:PORT REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...`.
-fn parse_listener(line: &str) -> Option<(PathBuf, SocketAddr)> {
-    let mut fields = line.split_whitespace();
-    // Each `nth(n)` skips `n` fields: first SLOT, then REMOTE, and then QUEUES to PROBES.
-    let (address, port) = fields.nth(1)?.split_once(':')?;
-    let port = u16::from_str_radix(port, 16).ok()?;
-
-    let state = fields.nth(1)?;
-    if state != LISTEN {
-        return None;
-    }
-
-    let inode = fields.nth(5)?;
-    Some((format!("socket:[{}]", inode).into(), SocketAddr::new(parse_address(address)?, port)))
+/// A socket of TCP or UDP.
+#[derive(Debug, Clone)]
+pub struct Socket {
+    /// The target of its links in /proc/PID/fd, such as `socket:[4711]`.
+    pub name: PathBuf,
+    /// Its own address.
+    pub local: SocketAddr,
+    /// The address of its peer. The port is 0 if it has none.
+    pub peer: SocketAddr,
+    /// Whether it waits for the answer to a request for a connection.
+    pub is_connecting: bool,
+    is_listening: bool,
 }
 
-/// Parses an address that is printed as hexadecimal 32-bit words in the byte order of this machine.
-fn parse_address(text: &str) -> Option<IpAddr> {
+/// Lists the sockets in the network namespace of a process. `table` is `tcp`, `tcp6`, `udp` or `udp6`. A table that the
+/// kernel lacks is empty.
+pub fn sockets(pid: u32, table: &str) -> impl Iterator<Item = Socket> + use<> {
+    let lines = File::open(format!("/proc/{pid}/net/{table}"))
+        .into_iter()
+        .flat_map(|file| BufReader::new(file).lines());
+    lines.skip(1).map_while(|line| parse_socket(&line.ok()?))
+}
+
+/// Parses `SLOT: LOCAL REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...`.
+fn parse_socket(line: &str) -> Option<Socket> {
+    let mut fields = line.split_whitespace().skip(1);
+    let local = parse_address(fields.next()?)?;
+    let peer = parse_address(fields.next()?)?;
+    let state = fields.next()?;
+    let name = format!("socket:[{}]", fields.nth(5)?).into();
+
+    Some(Socket { name, local, peer, is_connecting: state == SYN_SENT, is_listening: state == LISTEN })
+}
+
+/// Parses `ADDRESS:PORT` in hexadecimal. The address is printed as 32-bit words in the byte order of this machine.
+fn parse_address(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
     let mut bytes = Vec::new();
-    for start in (0..text.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(text.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
+    for start in (0..address.len()).step_by(8) {
+        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
     }
 
-    match <[u8; 4]>::try_from(bytes) {
+    let ip = match <[u8; 4]>::try_from(bytes) {
         // Four bytes are an IPv4 address, and sixteen bytes are an IPv6 address.
-        Ok(version_4) => Some(version_4.into()),
-        Err(bytes) => Some(<[u8; 16]>::try_from(bytes).ok()?.into()),
+        Ok(version_4) => IpAddr::from(version_4),
+        Err(bytes) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_of_both_families_are_parsed() {
+        for (text, address) in [
+            ("070200C0:01BB", "192.0.2.7:443"),
+            ("0000000000000000FFFF0000070200C0:01BB", "[::ffff:192.0.2.7]:443"),
+            ("B80D0120000000000000000001000000:0035", "[2001:db8::1]:53"),
+        ] {
+            assert_eq!(parse_address(text), address.parse().ok());
+        }
+        assert_eq!(parse_address("rem_address"), None);
     }
 }

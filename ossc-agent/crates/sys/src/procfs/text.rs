@@ -10,7 +10,7 @@ pub(super) const OWN: &str = "self";
 
 /// Reads a file about a process or thread, and replaces invalid UTF-8. The name of a process may be invalid UTF-8,
 /// because the kernel truncates it after 15 bytes.
-pub(crate) fn read(process: impl Display, file: &str) -> io::Result<String> {
+pub fn read(process: impl Display, file: &str) -> io::Result<String> {
     let bytes = fs::read(format!("/proc/{process}/{file}"))?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }

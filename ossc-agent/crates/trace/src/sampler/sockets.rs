@@ -1,165 +1,99 @@
-//! Finds the remote host that a sleeping thread waits for.
+//! Finds the address and the process at the other end of a socket.
 //!
-//! The sampler knows only the descriptors on which the thread waits, such as `socket:[7]`. This module looks up each
-//! socket's inode number in the tables of `/proc/PID/net`, which show the remote address. A trace can then report a
-//! wait for `huggingface.co:443`.
+//! A socket of TCP or UDP is looked up in the tables of `/proc/PID/net`. These tables do not show
+//! the peer of a Unix socket, so that socket is asked itself, through a copy of its descriptor.
 
-use std::collections::HashMap;
-use std::fs;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::Path;
 
-use crate::causes::{Blocker, Kind};
-use crate::live_threads::LiveThread;
+use nix::sys::socket::{getsockopt, sockopt};
+use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// States of a socket (include/net/tcp_states.h). A connected UDP socket counts as established.
-const ESTABLISHED: u8 = 1;
-const SYN_SENT: u8 = 2;
-const LISTEN: u8 = 10;
+use super::holders;
+use crate::evidence::Evidence;
+use crate::live_threads::{LiveThread, Snapshot};
+use crate::rows::Row;
+use ossc_sys::procfs::{self, Socket};
+
+/// How the name of a socket begins that is not connected yet.
+pub(super) const CONNECTING: &str = "connecting to ";
+/// How the name of a socket begins that has only an address of its own.
+pub(super) const LISTENING: &str = "listening on ";
 
 const DNS_PORT: u16 = 53;
-/// Maximum number of cached sockets. The cache is cleared when it is full.
-const CACHED_MAX: usize = 4096;
 
-/// A socket, as far as it explains a wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Socket {
-    Connecting(SocketAddr),
-    Connected(SocketAddr),
-    Listening,
-    /// A socket without a peer on the network, such as one of the Unix domain.
-    Other,
-}
-
-/// Looks up sockets by their inode numbers. The results are cached, because the kernel has to walk through all its
-/// sockets whenever a table in /proc/net is read.
-#[derive(Debug, Default)]
-pub(super) struct Sockets(HashMap<u64, Socket>);
-
-impl Sockets {
-    /// Returns the cause of a thread's wait: connecting to a host, resolving a name, or transferring data. Returns
-    /// `None` unless a single host can be identified.
-    ///
-    /// `targets` are the link targets in /proc of the descriptors that the thread waits on, such as `socket:[7]`.
-    /// `hosts` maps addresses to the names that the program has resolved.
-    pub(super) fn awaited(
-        &mut self,
-        thread: &LiveThread,
-        targets: &[PathBuf],
-        hosts: &HashMap<IpAddr, String>,
-    ) -> Option<Blocker> {
-        let inodes: Vec<_> = targets.iter().filter_map(|target| socket_inode(target)).collect();
-        let sockets = self.look_up(thread.tid, &inodes);
-
-        let host = |peer: SocketAddr| match hosts.get(&peer.ip()) {
-            Some(name) => format!("{name}:{}", peer.port()),
-            None => peer.to_string(),
-        };
-        let mut peers = Vec::new();
-        for socket in &sockets {
-            match *socket {
-                Socket::Connecting(peer) => return Some(Blocker::new(Kind::Connect, host(peer))),
-                Socket::Connected(peer) => peers.push(peer),
-                Socket::Listening | Socket::Other => {}
-            }
+/// Describes a thread's wait for the socket with this descriptor, whose link leads to `name`.
+pub(super) fn describe(
+    thread: &LiveThread,
+    descriptor: i32,
+    name: &Path,
+    snapshot: &Snapshot,
+) -> Option<Evidence> {
+    for table in ["tcp", "udp", "tcp6", "udp6"] {
+        let sockets: Vec<_> = procfs::sockets(thread.tid, table).collect();
+        if let Some(socket) = sockets.iter().find(|socket| socket.name == name) {
+            return Some(describe_internet(socket, &sockets, table.starts_with("udp"), thread, snapshot));
         }
-
-        // No host is blamed if the thread also waits on a listening socket, because a server waits for any client. Nor
-        // is a host blamed if the thread waits on connections to several hosts.
-        let peer = *peers.first()?;
-        let is_server = sockets.contains(&Socket::Listening);
-        let has_several_hosts = peers.iter().any(|other| host(*other) != host(peer));
-        if is_server || has_several_hosts {
-            return None;
-        }
-
-        if peer.port() == DNS_PORT {
-            let name = match thread.resolving.as_deref() {
-                Some(name) => name.to_owned(),
-                None => format!("a name at {}", peer.ip()),
-            };
-            return Some(Blocker::new(Kind::Resolve, name));
-        }
-        // A wait for a server on this machine is indirect, because the real cause is whatever delays that server.
-        Some(Blocker { is_indirect: peer.ip().is_loopback(), ..Blocker::new(Kind::Transfer, host(peer)) })
     }
-
-    fn look_up(&mut self, tid: u32, inodes: &[u64]) -> Vec<Socket> {
-        // Read the tables only if a socket is not cached, or was still connecting and may have changed since.
-        let needs_lookup = |inode| matches!(self.0.get(inode), None | Some(Socket::Connecting(_)));
-
-        if inodes.iter().any(needs_lookup) {
-            if self.0.len() > CACHED_MAX {
-                self.0.clear();
-            }
-            // A socket that none of the tables lists keeps this value.
-            self.0.extend(inodes.iter().map(|inode| (*inode, Socket::Other)));
-
-            for name in ["tcp", "tcp6", "udp", "udp6"] {
-                // A kernel without IPv6 lacks two of the tables.
-                let table = fs::read_to_string(format!("/proc/{tid}/net/{name}")).unwrap_or_default();
-                let listed = table.lines().filter_map(parse_line);
-                self.0.extend(listed.filter(|(inode, _)| inodes.contains(inode)));
-            }
-        }
-        inodes.iter().filter_map(|inode| self.0.get(inode).copied()).collect()
-    }
+    describe_unix(thread.pid, descriptor, snapshot)
 }
 
-fn socket_inode(target: &Path) -> Option<u64> {
-    target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-}
-
-/// Parses a line of a table in /proc/net into the socket's inode number and its state.
-///
-/// The columns are `SLOT: LOCAL REMOTE STATE QUEUES TIMER RETRIES USER PROBES INODE ...` (proc_net_tcp.rst).
-fn parse_line(line: &str) -> Option<(u64, Socket)> {
-    let mut fields = line.split_whitespace();
-    // `nth` skips columns: first SLOT and LOCAL, and later the five columns between STATE and INODE.
-    let peer = parse_address(fields.nth(2)?)?;
-    let state = u8::from_str_radix(fields.next()?, 16).ok()?;
-    let inode = fields.nth(5)?.parse().ok()?;
-
-    let socket = match state {
-        ESTABLISHED => Socket::Connected(peer),
-        SYN_SENT => Socket::Connecting(peer),
-        LISTEN => Socket::Listening,
-        _ => Socket::Other,
+fn describe_internet(
+    socket: &Socket,
+    table: &[Socket],
+    is_udp: bool,
+    thread: &LiveThread,
+    snapshot: &Snapshot,
+) -> Evidence {
+    let (local, peer) = (socket.local, socket.peer);
+    let host = match snapshot.hosts.get(&peer.ip().to_canonical()) {
+        Some(name) => format!("{name}:{}", peer.port()),
+        None => peer.to_string(),
     };
-    Some((inode, socket))
-}
+    let has_peer = peer.port() != 0;
 
-/// Parses `ADDRESS:PORT` in hexadecimal. The address is printed as 32-bit words in the machine's byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-
-    let mut bytes = Vec::new();
-    for word in address.as_bytes().chunks(8) {
-        let word = u32::from_str_radix(str::from_utf8(word).ok()?, 16).ok()?;
-        bytes.extend(word.to_ne_bytes());
+    // The resolver of musl does not connect its socket.
+    if let Some(name) = thread.resolving.as_ref().filter(|_| peer.port() == DNS_PORT || (is_udp && !has_peer))
+    {
+        let detail = has_peer.then(|| format!("at {host}"));
+        return Evidence { detail, ..Evidence::external(Row::Network, format!("resolving {name}")) };
+    }
+    if !has_peer {
+        return Evidence::internal(Row::Network, format!("{LISTENING}{local}"));
+    }
+    if socket.is_connecting {
+        return Evidence::external(Row::Network, format!("{CONNECTING}{host}"));
     }
 
-    let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
-        Ok(octets) => IpAddr::from(octets),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
+    let other_end = table.iter().find(|other| other.local == peer && other.peer == local);
+    let server = other_end.and_then(|other| holders::find(snapshot, |file| file.target == other.name).next());
+    let connection = Evidence { is_download: true, ..Evidence::external(Row::Network, host) };
+    holders::with_peer(connection, "served by", server, snapshot)
+}
+
+/// Describes a socket of the Unix domain (unix(7)). Copying a descriptor needs the right to trace its process.
+fn describe_unix(pid: u32, descriptor: i32, snapshot: &Snapshot) -> Option<Evidence> {
+    let process = pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()?;
+    let socket = UnixStream::from(pidfd_getfd(process, descriptor, PidfdGetfdFlags::empty()).ok()?);
+    let name = |address: SocketAddr| {
+        address.as_pathname().map_or("a Unix socket".into(), |path| path.display().to_string())
     };
-    // `to_canonical` turns `::ffff:1.2.3.4` into `1.2.3.4`.
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn addresses_of_both_families_are_parsed() {
-        for (text, address) in [
-            ("070200C0:01BB", "192.0.2.7:443"),
-            ("0000000000000000FFFF0000070200C0:01BB", "192.0.2.7:443"),
-            ("B80D0120000000000000000001000000:0035", "[2001:db8::1]:53"),
-        ] {
-            assert_eq!(parse_address(text), address.parse().ok());
-        }
-        assert_eq!(parse_address("rem_address"), None);
+    let Ok(address) = socket.peer_addr() else {
+        return Some(Evidence::internal(
+            Row::Network,
+            format!("{LISTENING}{}", name(socket.local_addr().ok()?)),
+        ));
+    };
+    // For a pair of sockets, this is the process that created both.
+    let peer = getsockopt(&socket, sockopt::PeerCredentials).ok()?.pid().cast_unsigned();
+    if peer == pid {
+        return Some(Evidence::internal(Row::Idle, name(address)));
     }
+    Some(holders::with_peer(
+        Evidence::external(Row::Network, name(address)),
+        "served by",
+        Some(peer),
+        snapshot,
+    ))
 }
