@@ -144,17 +144,24 @@ pub(super) async fn dirty_pages(shared: Arc<FetchContext>) {
 /// A reader may need only a small part of a large block that is in flight. A hedge for that part can arrive sooner.
 /// Whether hedging is allowed depends on measurements of the network. Without this task, a reader that began to wait
 /// before those measurements would not benefit.
+///
+/// A block is not hedged while its request is failing, so the task also tries again when such requests have recovered.
 pub(super) async fn hedging(shared: Arc<FetchContext>) {
     let mut was_hedging = false;
+    let mut known_failure = None;
     loop {
         // The policy depends on the block size. Take it from an incomplete file, because a complete file may have the
         // block size of an earlier load.
         let file = shared.model.files().iter().find(|file| !file.is_complete());
         let hedging = file.and_then(|file| shared.part_policy(file)).filter(|policy| policy.may_hedge);
-        if !was_hedging && let Some(policy) = hedging {
+        let first_failure = shared.queue.with_scheduler(|scheduler| scheduler.first_failing());
+        if (!was_hedging || first_failure != known_failure)
+            && let Some(policy) = hedging
+        {
             shared.queue.request_parts_of_readers(policy);
         }
         was_hedging = hedging.is_some();
+        known_failure = first_failure;
 
         sleep(POLICY_INTERVAL).await;
         // Check again only after a request has reported a new measurement of the network.

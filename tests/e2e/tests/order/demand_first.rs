@@ -63,6 +63,18 @@ fn a_page_of_a_block_in_flight_is_hedged_for_a_reader_that_came_before_the_first
     check_page(&site, agent, reader, MAX_SENT_PERCENT_OF_MANY)
 }
 
+/// A block whose request has failed is not hedged before its bytes flow again.
+#[test]
+fn a_page_of_a_block_in_flight_is_hedged_after_its_request_has_stalled_slow() -> anyhow::Result<()> {
+    let site = site()?;
+    let (agent, stall) = start_with_many_connections(&site)?;
+    ensure!(stall.wait_held(2 * 32, TIMEOUT), "the agent has not repeated its requests");
+    let reader = read_page_in_flight(&site)?;
+    agent.wait_for(READER_HELD)?;
+    stall.remove();
+    check_page(&site, agent, reader, MAX_SENT_PERCENT_OF_MANY)
+}
+
 fn site() -> anyhow::Result<TestNode> {
     TestNode::new(FileSystem::Ext4, Config { rate: RATE, ..Config::default() }, shards(4, SHARD))
 }
