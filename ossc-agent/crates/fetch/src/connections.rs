@@ -67,6 +67,8 @@ pub(super) struct Connections {
     max: u32,
     /// Number of open connections with a request in flight.
     pub(super) busy: AtomicU32,
+    /// Number of the other requests in flight, most of which wait for a new connection.
+    pub(super) opening: AtomicU32,
     /// Number of bytes that TCP has received on all connections, including bytes that arrived out of order. Counted
     /// only on a path with a long round trip.
     pub(super) arrived: AtomicU64,
@@ -109,6 +111,7 @@ impl Connections {
             initial,
             max,
             busy: AtomicU32::new(0),
+            opening: AtomicU32::new(0),
             arrived: AtomicU64::new(0),
             measured: Notify::new(),
         }

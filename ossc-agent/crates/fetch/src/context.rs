@@ -9,6 +9,8 @@
 //!
 //! A file is *full* when all its blocks have arrived. It is *complete* once it is also verified (finalized).
 
+mod link;
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};

@@ -14,6 +14,7 @@
 //! `ModelFiles` in the crate `modeldir` records which blocks are ready. Once all of a file's blocks are ready, this
 //! crate finalizes the full file and verifies its checksum. The file is then complete.
 
+mod awaited;
 mod buffers;
 mod checksums;
 mod config;

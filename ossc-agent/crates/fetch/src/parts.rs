@@ -7,10 +7,11 @@
 //! slices. The rest of the block follows. If a longer request is already fetching the block, the reader's slices are
 //! requested a second time. Such a duplicate request is a *hedge*. A budget limits the hedged bytes.
 //!
-//! Three kinds of blocks are also split without a reader:
+//! Three kinds of blocks are also split, so that several connections share them:
 //!
-//! - The last blocks of a load, if they take long. All connections then work until the end.
-//! - The rest of a block whose request was preempted to reduce the number of connections on a full link.
+//! - The last blocks of a load or of an [awaited](crate::awaited) file, if they take long. All connections then work on
+//!   them until the end.
+//! - The rest of a block whose request was preempted.
 //! - The first blocks of a load that resumes an interrupted load (see `FetchContext::is_resuming`).
 //!
 //! This module does no I/O. `queue` calls it under the queue's lock.
@@ -66,6 +67,8 @@ pub(super) struct Part {
     pub(super) range: ByteRange,
     /// Whether a reader waits for this part.
     pub(super) is_awaited: bool,
+    /// Whether the part is one of those into which a slow block is spread. Such a part lasts several latencies.
+    pub(super) is_spread: bool,
 }
 
 impl Part {
@@ -123,8 +126,8 @@ impl PartPolicy {
 enum SplitReason {
     /// A reader waits for some of its slices.
     Reader,
-    /// The block is one of the load's last blocks, or its request was preempted. The parts spread the block over
-    /// several connections, and none of them exceeds `part_bytes`.
+    /// The block is one of the last blocks of the load or of an awaited file, or its request was preempted. The parts
+    /// spread the block over several connections, and none of them exceeds `part_bytes`.
     Spread,
     /// The block is one of the first blocks of a resumed load. Each connection takes a part of its usual request size.
     Resume,
@@ -228,6 +231,12 @@ impl Parts {
         self.split(extent, scheduler.layout(extent.file)?, part_bytes, SplitReason::Spread)
     }
 
+    /// Splits one of the last blocks that readers wait for, like [`Self::split_last`]. Its parts get their sizes from
+    /// [`Self::shorten`].
+    pub(super) fn split_awaited(&mut self, extent: &Extent, layout: Layout) -> Option<Part> {
+        self.split(extent, layout, layout.block_size().bytes(), SplitReason::Spread)
+    }
+
     /// Splits a block of a resumed load, like [`Self::split_last`].
     ///
     /// `part_bytes` is the size of the returned part. Other connections take further parts of their own request sizes.
@@ -318,14 +327,22 @@ impl Parts {
         Some(split.take(Slices::Awaited, split.part_bytes))
     }
 
-    /// Hands out the next part of any kind. A part that no reader waits for has about `request_bytes` bytes.
-    pub(super) fn next(&mut self, request_bytes: u64) -> Option<Part> {
-        self.next_awaited().or_else(|| self.next_rest(request_bytes))
+    /// Whether the rest of a block for which `is_wanted` holds is not handed out.
+    pub(super) fn has_rest(&self, is_wanted: impl Fn(FileId, BlockIndex) -> bool) -> bool {
+        self.blocks.iter().any(|split| split.rest != 0 && is_wanted(split.file, split.block))
     }
 
-    /// Hands out the next part that no reader waits for, of about `request_bytes` bytes.
-    pub(super) fn next_rest(&mut self, request_bytes: u64) -> Option<Part> {
-        let split = self.blocks.iter_mut().find(|split| split.rest != 0)?;
+    /// Hands out the next part of the rest of a block, of about `request_bytes` bytes.
+    ///
+    /// A block that is only spread over the connections is skipped unless `is_due` holds for it.
+    pub(super) fn next_rest(
+        &mut self,
+        request_bytes: u64,
+        is_due: impl Fn(FileId, BlockIndex) -> bool,
+    ) -> Option<Part> {
+        let may_go =
+            |split: &SplitBlock| split.reason != SplitReason::Spread || is_due(split.file, split.block);
+        let split = self.blocks.iter_mut().find(|split| split.rest != 0 && may_go(split))?;
         let bytes = match split.reason {
             SplitReason::Reader => request_bytes.max(2 * split.part_bytes),
             SplitReason::Spread => split.part_bytes,
@@ -341,6 +358,17 @@ impl Parts {
         let split = resumed.find(|split| split.awaited != 0 || split.rest != 0)?;
         let slices = if split.awaited == 0 { Slices::Rest } else { Slices::Awaited };
         Some(split.take(slices, request_bytes))
+    }
+
+    /// Cuts a part that was just handed out to `bytes`, which are whole slices, and queues its other slices again.
+    pub(super) fn shorten(&mut self, part: &mut Part, bytes: u64) {
+        let Some(split) = self.position(part.file, part.block).and_then(|at| self.blocks.get_mut(at)) else {
+            return;
+        };
+
+        let end = part.range.end().min(part.range.start() + bytes);
+        split.rest |= split.layout.slices_of(part.block, ByteRange::new(end, part.range.end()));
+        part.range = ByteRange::new(part.range.start(), end);
     }
 
     /// Queues a failed part again. Must be called before [`Self::end`] for that part. Returns false if the part may
@@ -450,7 +478,13 @@ impl SplitBlock {
 
         *slices &= !self.layout.slices_of(self.block, range);
         self.running += 1;
-        Part { file: self.file, block: self.block, range, is_awaited }
+        Part {
+            file: self.file,
+            block: self.block,
+            range,
+            is_awaited,
+            is_spread: !is_awaited && self.reason == SplitReason::Spread,
+        }
     }
 }
 

@@ -25,6 +25,7 @@ use super::progress::{BlockState, FetchStats, FileState, PriorityStats};
 use super::scheduler::{BlockPicker, BlockScheduler, SINGLE_RANGE};
 use super::sync::{Lock, Signal};
 use super::waiters::{FetchCallback, Waiters};
+use crate::awaited::{self, Awaited};
 use crate::parts::{Part, Parts};
 use ossc_base::{BlockIndex, ByteRange, Extent, FileId, Priority};
 use ossc_peer::{PeerMode, Peers};
@@ -89,6 +90,39 @@ impl State {
         for (blocks, priority) in self.waiters.for_file(file) {
             self.scheduler.request(file, blocks, priority);
         }
+    }
+
+    /// What the readers wait for.
+    fn awaited(&self) -> Awaited {
+        let Self { scheduler, waiters, parts, .. } = self;
+        let now = Instant::now();
+        let reads = waiters.reads().filter_map(|(file, range)| scheduler.awaited_by(file, range));
+        let mut awaited = Awaited { extents: awaited::merge(reads.collect()), ..Awaited::default() };
+
+        for extent in &awaited.extents {
+            let Some(layout) = scheduler.layout(extent.file) else { continue };
+            let pending = scheduler.pending(extent.file, extent.blocks.clone());
+            awaited.pending_bytes += (u64::from(pending) * layout.block_size().bytes()).min(layout.size());
+            awaited.has_long_read |= layout.range_of_blocks(extent.blocks.clone()).len() > SINGLE_RANGE;
+            awaited.missing_blocks += scheduler.available(extent, now);
+        }
+        awaited.has_parts =
+            parts.has_awaited() || parts.has_rest(|file, block| awaited.contains(file, block));
+        awaited
+    }
+
+    /// Hands out a part of the rest of a split block, unless the connection should take an awaited block instead.
+    fn next_rest(&mut self, request_bytes: u64) -> Option<Part> {
+        if !self.parts.has_rest(|_, _| true) {
+            return None;
+        }
+
+        let awaited = self.awaited();
+        let urgent = self.parts.next_rest(request_bytes, |file, block| awaited.contains(file, block));
+        if urgent.is_some() || awaited.missing_blocks > 0 {
+            return urgent;
+        }
+        self.parts.next_rest(request_bytes, |_, _| true)
     }
 
     /// Withdraws the urgent requests of a file's failed readers. The requests of its remaining readers are queued
@@ -217,6 +251,11 @@ impl Queue {
         self.state.with(|state| state.waiters.reads().any(|(_, range)| range.len() <= SINGLE_RANGE))
     }
 
+    /// What the readers wait for. The time of the call grows with the number of awaited blocks.
+    pub(super) fn awaited(&self) -> Awaited {
+        self.state.with(|state| state.awaited())
+    }
+
     /// Whether a reader waits for a block.
     pub(super) fn is_awaited(&self, file: FileId, block: BlockIndex) -> bool {
         self.state.with(|state| {
@@ -246,6 +285,17 @@ impl Queue {
     /// Puts a range before the other planned ranges.
     pub(super) fn plan_first(&self, file: FileId, range: ByteRange) {
         self.change(|state| state.scheduler.plan_first(file, state.blocks_of(file, range)));
+    }
+
+    /// Puts the blocks of a request that has given way before the planned ranges, so that they keep their place in the
+    /// order. Only what readers wait for goes before them, including the rest of a file that they read sequentially.
+    pub(super) fn plan_after_readers(&self, extent: &Extent) {
+        self.change(|state| {
+            let awaited = state.awaited().extents;
+            for Extent { file, blocks } in awaited.into_iter().chain([extent.clone()]).rev() {
+                state.scheduler.plan_first(file, blocks);
+            }
+        });
     }
 
     /// Replaces the ranges that readers are about to need. These ranges precede the other planned ranges.
@@ -342,12 +392,8 @@ impl Queue {
             }
 
             // If a spare connection is idle, leave the parts that readers wait for to that connection.
-            let part = if self.idle.has_spare() {
-                state.parts.next_rest(request_bytes)
-            } else {
-                state.parts.next(request_bytes)
-            };
-            if let Some(part) = part {
+            let part = if self.idle.has_spare() { None } else { state.parts.next_awaited() };
+            if let Some(part) = part.or_else(|| state.next_rest(request_bytes)) {
                 state.counts.requests += 1;
                 return Ok(Work::Part(part));
             }
@@ -365,6 +411,11 @@ impl Queue {
                     state.counts.started[priority as usize] += extent.blocks.len() as u64;
                     state.counts.requests += 1;
                     Ok(Work::Fetch(extent, priority))
+                }
+                // The rest of a block has waited for awaited blocks that cannot be fetched now.
+                None if let Some(part) = state.parts.next_rest(request_bytes, |_, _| true) => {
+                    state.counts.requests += 1;
+                    Ok(Work::Part(part))
                 }
                 // Without peers, the only new work that wakes no connection is a file whose backoff ends. So check
                 // again at that time.

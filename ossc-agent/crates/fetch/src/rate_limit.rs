@@ -50,10 +50,14 @@ impl RateLimiter {
         }
     }
 
+    pub(super) fn is_limited(&self) -> bool {
+        self.bytes_per_second.is_some()
+    }
+
     /// Makes the tasks that wait for a slot check again whether a reader waits for their chunk. Called whenever a
     /// reader begins to wait.
     pub(super) fn recheck_priority(&self) {
-        if self.bytes_per_second.is_some() {
+        if self.is_limited() {
             self.priority_changed.notify_all();
         }
     }

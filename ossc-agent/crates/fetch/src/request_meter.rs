@@ -59,9 +59,9 @@ pub(super) struct RequestMeter<'a> {
 impl<'a> RequestMeter<'a> {
     /// Starts to measure a request as it is sent. A new connection counts as busy only from [`Self::on_response`] on.
     pub(super) fn start(connections: &'a Connections, is_new_connection: bool) -> Self {
-        if !is_new_connection {
-            connections.busy.fetch_add(1, Ordering::Relaxed);
-        }
+        let count = if is_new_connection { &connections.opening } else { &connections.busy };
+        count.fetch_add(1, Ordering::Relaxed);
+
         let now = Instant::now();
         Self {
             connections,
@@ -85,6 +85,7 @@ impl<'a> RequestMeter<'a> {
         self.is_open = true;
         if is_new_connection {
             self.connections.busy.fetch_add(1, Ordering::Relaxed);
+            self.connections.opening.fetch_sub(1, Ordering::Relaxed);
         }
         self.sample(body, now);
         self.restart_comparison();
@@ -224,8 +225,7 @@ impl<'a> RequestMeter<'a> {
 impl Drop for RequestMeter<'_> {
     fn drop(&mut self) {
         self.report(Instant::now());
-        if self.is_open {
-            self.connections.busy.fetch_sub(1, Ordering::Relaxed);
-        }
+        let count = if self.is_open { &self.connections.busy } else { &self.connections.opening };
+        count.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -576,6 +576,22 @@ impl BlockScheduler {
         is_single && !self.is_backing_off(file, now, Priority::Planned)
     }
 
+    /// The blocks that a reader of `range` is waiting for. One that reads from start to end needs the rest of its file.
+    pub(super) fn awaited_by(&self, file: FileId, range: ByteRange) -> Option<Extent> {
+        let read = self.file(file)?;
+        let blocks = read.layout().blocks_of(range);
+        let end = if read.is_read_through(range) { read.layout().block_count() } else { blocks.end };
+        Some(Extent { file, blocks: blocks.start..end })
+    }
+
+    /// Number of the blocks of an extent that can be handed out to its readers now.
+    pub(super) fn available(&self, extent: &Extent, now: Instant) -> usize {
+        if self.is_backing_off(extent.file, now, Priority::Demand) {
+            return 0;
+        }
+        missing_of(&self.files, extent).count()
+    }
+
     /// Whether fewer blocks are missing than there are connections.
     pub(super) fn is_last_round(&self) -> bool {
         self.missing < u64::from(self.connections)

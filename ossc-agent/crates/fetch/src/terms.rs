@@ -24,7 +24,7 @@ use super::connection::{Body, Connection};
 use super::context::FetchContext;
 use super::faster_way::FetchWay;
 use super::sync::Lock;
-use ossc_base::{Extent, FileId, Priority};
+use ossc_base::{BlockIndex, Extent, FileId, Priority};
 use ossc_modeldir::File;
 use ossc_origin::Xet;
 
@@ -273,6 +273,13 @@ fn saves_time(size: u64, rate: f64, connections: u32, threads: u32) -> bool {
     threads_keep_up && connections <= MAX_CONNECTIONS && saved_seconds > added_seconds
 }
 
+/// Whether a reader waits for a short range, or for work that the connection of these blocks could take.
+fn keeps_reader_waiting(shared: &FetchContext, remaining: &Extent) -> bool {
+    let awaited = shared.queue.awaited();
+    let is_awaited = awaited.contains(remaining.file, BlockIndex(remaining.blocks.start));
+    shared.queue.has_short_read() || (awaited.has_work() && !is_awaited)
+}
+
 /// Returns an extent to the queue.
 ///
 /// Blocks with the priority `Planned`, which readers will probably need soon, go to the front of the planned ranges.
@@ -309,7 +316,7 @@ impl TermRequest {
     /// Adjusts the `remaining` blocks of the request. Called after each block.
     ///
     /// If no block remains, the next term may be added. Otherwise some or all blocks may go back to the queue. Returns
-    /// false if all blocks went back, which happens when a reader waits for a short range or a peer has appeared.
+    /// false if all blocks went back, which happens when a reader waits for other bytes or a peer has appeared.
     pub(super) fn adapt(&mut self, shared: &FetchContext, file: &File, remaining: &mut Extent) -> bool {
         let blocks = remaining.blocks.clone();
         if blocks.is_empty() {
@@ -318,7 +325,7 @@ impl TermRequest {
             {
                 self.end = end;
             }
-        } else if shared.queue.has_short_read() || !shared.queue.has_no_peers() {
+        } else if keeps_reader_waiting(shared, remaining) || !shared.queue.has_no_peers() {
             give_back(shared, remaining, self.priority);
             return false;
         } else if blocks.len() > 1 && self.is_late(shared, file.layout().block_size().bytes()) {

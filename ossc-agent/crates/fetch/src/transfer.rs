@@ -13,6 +13,7 @@ mod failure;
 mod request;
 mod slow_requests;
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -69,6 +70,8 @@ pub(super) struct OriginRequest<'a> {
     /// The bytes that each NIC had received when the request was sent.
     rx_before: RxSnapshot,
     meter: RequestMeter<'a>,
+    /// When the request checks again whether it must give way to readers.
+    next_rival_check: Cell<Instant>,
 }
 
 /// The state of one extent while it is fetched, across all its requests.

@@ -60,6 +60,9 @@ const MAX_READER_BACKOFF: Duration = Duration::from_secs(5);
 /// How often an inactive connection checks whether there are peers to fetch from, or whether throttling has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// How often a connection that leaves the link to readers checks whether it may go on.
+const PAUSE_INTERVAL: Duration = Duration::from_millis(25);
+
 /// Time after which a connection without work is closed, so that a complete load keeps no sockets open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -220,6 +223,12 @@ impl<C: Connection + 'static> Worker<C> {
                 self.source = (self.connector)(self.nic);
             }
 
+            if is_active && *self.shared.phase.borrow() == ShutdownPhase::Running && self.shared.must_pause()
+            {
+                tokio::time::sleep(PAUSE_INTERVAL).await;
+                continue;
+            }
+
             let bytes = if is_active { self.request_bytes() } else { 0 };
             // `released` completes if this connection is given up while it waits for work. That happens when the
             // network or the store accepts only a few connections.
@@ -314,14 +323,15 @@ impl<C: Connection + 'static> Worker<C> {
     /// A failed part is normally not retried. It is retried a few times in three cases:
     ///
     /// - The network path loses packets.
-    /// - The part stalls, and either a reader waits for it or the load is resuming.
+    /// - The part stalls, and a reader waits for it, its block is spread, or the load is resuming.
     /// - The request is a *straggler*, which means that it is far slower than the others.
     ///
     /// If the last try fails, the whole block is fetched like any other block, with the usual retries and error
     /// reports.
-    async fn fetch_part(&mut self, part: Part) {
+    async fn fetch_part(&mut self, mut part: Part) {
         self.take_idle_connection();
         let shared = &*self.shared;
+        shared.fit_to_link(&mut part);
         let Some(file) = shared.model.file(part.file) else { return };
 
         let is_resuming = !part.is_awaited && shared.is_resuming();
@@ -356,7 +366,7 @@ impl<C: Connection + 'static> Worker<C> {
         }
 
         let may_retry = match error {
-            RequestError::Stalled { .. } if part.is_awaited || is_resuming => true,
+            RequestError::Stalled { .. } if part.is_awaited || part.is_spread || is_resuming => true,
             RequestError::Straggler { .. } => true,
             // On a lossy path, some of many connections always stall, and fetching the whole block instead would take
             // long. The same is true on a congested path.
@@ -388,11 +398,11 @@ impl<C: Connection + 'static> Worker<C> {
         let choice = terms::choose(&shared, &self.source, file, &mut extent, priority).await;
         let Choice::Fetch(term) = choice else { return };
 
-        // Near the end of the load, a single block is split into parts, so that all connections have work. This
-        // connection then fetches the first part.
+        // Near the end of the load or of an awaited file, a single block is split into parts, so that all connections
+        // work on it. This connection then fetches the first part.
         let last_part =
             shared.last_part_bytes(file).and_then(|bytes| shared.queue.split_last(&extent, bytes));
-        if let Some(part) = last_part {
+        if let Some(part) = last_part.or_else(|| shared.split_awaited(file, &extent)) {
             return self.fetch_part(part).await;
         }
 

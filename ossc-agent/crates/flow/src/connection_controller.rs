@@ -116,6 +116,11 @@ const LONG_REQUEST_TIME: RequestTime = RequestTime { latencies: 100, max: Durati
 /// the model would have to wait for the long requests to finish.
 const MIN_LIMIT_FOR_LONG_REQUESTS: u32 = 256;
 
+/// A new connection needs this many latencies for its handshakes and its first bytes, and on a far path this many round
+/// trips for TCP's slow start. Chosen with `bench --readers`.
+const RESTART_LATENCIES: u32 = 4;
+const RESTART_RTTS: u32 = 6;
+
 /// Fewest connections that are kept on a full link. While one connection waits for a response or recovers from a
 /// loss, the other connections use the link.
 const MIN_CONGESTED_LIMIT: u32 = 4;
@@ -135,6 +140,23 @@ struct RequestTime {
     /// The duration as a multiple of the latency.
     latencies: u32,
     max: Duration,
+}
+
+/// A link, and what each connection gets of it.
+#[derive(Debug, Clone, Copy)]
+pub struct LinkShare {
+    /// Number of connections that share the link.
+    pub connections: u32,
+    /// Bytes per second of all of them.
+    pub link_rate: f64,
+    /// Bytes per second of one of them.
+    pub speed: f64,
+    /// Time from a request to its response, without the delay of a queue.
+    pub latency: Duration,
+    /// How long the body of a request must take, so that the latency costs little.
+    pub request_time: Duration,
+    /// Time that a new connection needs to take the place of another.
+    pub restart_time: Duration,
 }
 
 /// Controller for the connections of one load.
@@ -292,6 +314,39 @@ impl ConnectionController {
     #[must_use]
     pub fn is_link_full(&self) -> bool {
         self.is_link_full
+    }
+
+    /// How the `busy` connections share the link to a store that is not near. `None` if the link has room, or before
+    /// the first bytes.
+    ///
+    /// The limit grows until the link is full. So the link has room only if loss or the highest limit prevents that.
+    #[must_use]
+    pub fn link_share(&self, busy: u32) -> Option<LinkShare> {
+        let is_near = !self.may_be_distant() && self.rtt().is_none();
+        let has_room = !self.is_link_full && (self.is_lossy() || self.limit == self.max);
+        if is_near || has_room {
+            return None;
+        }
+
+        // The measured speed lags behind added connections, so also divide the link among all that are allowed.
+        let measured = self.speed()?;
+        let connections = self.limit.max(busy);
+        let link_rate = self.queued_rate().unwrap_or(measured * f64::from(busy.max(1)));
+        let speed = measured.min(link_rate / f64::from(connections));
+
+        let latency =
+            self.latency().saturating_sub(self.congestion.queue()).max(self.rtt().unwrap_or_default());
+        let request_time =
+            latency.saturating_mul(REQUEST_TIME.latencies).clamp(MIN_REQUEST_TIME, REQUEST_TIME.max);
+        let slow_start = self.rtt().unwrap_or_default().saturating_mul(RESTART_RTTS);
+        let restart_time = latency.saturating_mul(RESTART_LATENCIES).saturating_add(slow_start);
+        Some(LinkShare { connections, link_rate, speed, latency, request_time, restart_time })
+    }
+
+    /// Whether the requests in flight fill a far path at this moment, so that a further request would gain nothing.
+    #[must_use]
+    pub fn is_filled(&self, now: Instant) -> bool {
+        self.congestion.is_filled(now)
     }
 
     /// Bytes per second of a far path on which packets queue. A queue is the first sign of a full link, but it does

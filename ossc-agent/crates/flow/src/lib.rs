@@ -9,5 +9,5 @@ mod token_bucket;
 
 pub use adaptive_concurrency::ConcurrencyLimit;
 pub use circuit_breaker::CircuitBreaker;
-pub use connection_controller::ConnectionController;
+pub use connection_controller::{ConnectionController, LinkShare};
 pub use token_bucket::{TokenBucket, transfer_time};

@@ -113,7 +113,7 @@ impl Load {
         fetches_again.then(|| disk_copy::record_path(stored.model_dir()))
     }
 
-    /// Fetches the files of these names before all others, in this order. Ignores unknown names.
+    /// Fetches the files of these names before all others, because a program waits for them. Ignores unknown names.
     pub fn prioritize(&self, names: &[String]) {
         // A hub cache stores identical contents only once, so the load fetches only one of several identical files.
         // Given the name of a duplicate, find the file that is fetched.
@@ -123,10 +123,10 @@ impl Load {
             self.model.files().iter().find(|file| file.object().etag == duplicate.etag)
         };
 
-        // Go in reverse order, because each call puts its file in front of all other files.
-        for name in names.iter().rev() {
+        for name in names {
             if let Some(file) = self.model.find(name).or_else(|| find_identical(name)) {
-                self.fetcher.plan_first(file.id());
+                // The driver learns of the file's completion or failure from an event.
+                self.fetcher.demand(file.id(), file.range(), Box::new(drop));
             }
         }
     }

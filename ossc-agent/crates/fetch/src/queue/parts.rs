@@ -176,11 +176,32 @@ impl Queue {
         Some(part)
     }
 
+    /// Like [`Self::split_last`], for one of the last blocks of a long read or of a mapping. A single range gets its
+    /// parts from [`Self::request_parts`].
+    pub(crate) fn split_awaited(&self, extent: &Extent, connections: u32) -> Option<Part> {
+        let part = self.state.with(|state| {
+            let layout = state.scheduler.layout(extent.file)?;
+            let awaited = state.awaited();
+            let is_last_round = awaited.has_long_read && awaited.missing_blocks < connections as usize;
+            if !is_last_round || !awaited.contains(extent.file, BlockIndex(extent.blocks.start)) {
+                return None;
+            }
+            state.parts.split_awaited(extent, layout)
+        })?;
+        self.wake();
+        Some(part)
+    }
+
     /// Like [`Self::split_last`], for one of the first blocks of a resumed load.
     pub(crate) fn split_resumed(&self, extent: &Extent, layout: Layout, part_bytes: u64) -> Option<Part> {
         let part = self.state.with(|state| state.parts.split_resumed(extent, layout, part_bytes))?;
         self.wake();
         Some(part)
+    }
+
+    /// Cuts a part whose request has not begun to `bytes`, and leaves the rest to other connections.
+    pub(crate) fn shorten_part(&self, part: &mut Part, bytes: u64) {
+        self.change(|state| state.parts.shorten(part, bytes));
     }
 
     /// Whether active connections are idle because all missing blocks are in flight.

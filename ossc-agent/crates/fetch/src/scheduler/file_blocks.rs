@@ -30,6 +30,8 @@ pub(crate) const SINGLE_RANGE: u64 = 32 << 20;
 /// Largest size that is assumed for a file's header. A reader that has read more than this from the start of a file,
 /// without a gap, is assumed to read the whole file.
 const MAX_HEADER: u64 = 12 << 20;
+/// Size within which the header of a safetensors file ends. A program that reads on probably reads the whole file.
+const USUAL_HEADER: u64 = 256 << 10;
 /// Largest read that never counts as part of a stream. Programs that read a whole file read 32 KiB or more at a time.
 const SHORT_READ: u64 = 16 << 10;
 /// Time within which requests for whole files count as simultaneous. The threads of a model loader start in any
@@ -418,6 +420,14 @@ impl FileBlocks {
     /// header.
     pub(super) fn is_next_piece(&self, blocks: &Range<u32>) -> bool {
         blocks.end <= self.read_up_to && self.is_past_header(blocks)
+    }
+
+    /// Whether the waiting reader of `range` seems to read a large file from start to end. This guess comes before a
+    /// stream is recognized, because a reader would need many round trips to get past `MAX_HEADER`.
+    pub(super) fn is_read_through(&self, range: ByteRange) -> bool {
+        let is_sequential = self.layout.blocks_of(range).end <= self.read_up_to;
+        let is_large_file = self.layout.size() > SINGLE_RANGE && self.has_readahead;
+        is_large_file && is_sequential && range.start() >= USUAL_HEADER && range.len() > SHORT_READ
     }
 
     /// Whether these blocks reach past the header of a large file for which readahead is allowed.

@@ -166,7 +166,7 @@ fn hedging_has_a_budget_that_ready_blocks_refill() {
     let hedge = |parts: &mut crate::parts::Parts, block: u32, bytes: u64| {
         let (block, start) = (BlockIndex(block), u64::from(block) << 24);
         parts.request((FileId(0), block, layout), ByteRange::new(start, start + bytes), u64::MAX, false);
-        parts.next(0).is_some()
+        parts.next_awaited().or_else(|| parts.next_rest(0, |_, _| true)).is_some()
     };
     assert!(!hedge(&mut parts, 0, 5 << 20), "a long read");
     assert_eq!((1..999).take_while(|block| hedge(&mut parts, *block, 1)).count(), 125);
@@ -185,7 +185,7 @@ fn the_last_blocks_are_split_until_a_part_fails() {
         parts.split_last(&scheduler, &extent, LARGE / 2)
     };
     assert_eq!(next(&mut parts), None, "each connection finds a block");
-    let halves = [next(&mut parts).unwrap(), parts.next(u64::MAX).unwrap()];
+    let halves = [next(&mut parts).unwrap(), parts.next_rest(u64::MAX, |_, _| true).unwrap()];
     let ranges = [ByteRange::new(LARGE, LARGE / 2 * 3), ByteRange::new(LARGE / 2 * 3, 2 * LARGE)];
     assert_eq!(halves.each_ref().map(|half| half.range), ranges);
     assert!(!parts.end(&halves[0], PartEnd::Failed) && parts.end(&halves[1], PartEnd::Arrived));

@@ -106,7 +106,7 @@ impl Load {
             return;
         }
         let bytes = connection.sizer.next_request_bytes(&self.controller, self.block.bytes(), self.rng.f64());
-        let mut part = self.parts.next(bytes);
+        let mut part = self.parts.next_rest(bytes, |_, _| true);
         if part.is_none() {
             let Some((extent, _)) = self.scheduler.next(bytes, number % 2, now) else { return };
             part = last_part_bytes(&self.controller, self.block)

@@ -2,6 +2,7 @@
 //!
 //! The module `body` receives what follows the head of a response, and `crate::worker` sends the next try after a failure.
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -133,7 +134,12 @@ impl Transfer<'_> {
 
         // The shorter, speculative timeout must not apply to the chunks of a body.
         let timeout = stall_detector.stall_timeout(self.consecutive_stalls);
-        let request = OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter };
+        let next_rival_check = Cell::new(sent_at);
+        let request =
+            OriginRequest { nic, timeout, sent_at, start: self.position, rx_before, meter, next_rival_check };
+        // A reader may have come since the request was sent. To give way now loses the fewest bytes.
+        self.check_preemption(&request)?;
+
         let result = self.receive(&mut body, Sender::Origin(request)).await;
         if result.is_err() {
             // The bytes that were received for an unwritten chunk are lost. The next try uses small chunks, so that
@@ -170,8 +176,9 @@ impl Transfer<'_> {
         // begins, so the speed would be wrong.
         //
         // A resuming load measures every part. It may have no other requests, and needs the speed to decide when to
-        // return to extents.
-        let is_measured = is_resuming || (!part.is_awaited && connections.with(|path| path.rtt().is_some()));
+        // return to extents. The parts of a spread block may be the only requests too, and last long enough.
+        let is_far = || connections.with(|path| path.rtt().is_some());
+        let is_measured = is_resuming || part.is_spread || (!part.is_awaited && is_far());
         // The meter does not count a new connection as busy before `on_response`. An unmeasured part never calls
         // `on_response`, so declaring its connection as new keeps it out of that count.
         let mut meter = RequestMeter::start(connections, is_new_connection || !is_measured);

@@ -6,8 +6,9 @@
 //! A [straggler](crate::stragglers) continues on a new connection, or through another network interface (NIC).
 //!
 //! A long request to a distant store may instead be *preempted*: its remaining bytes go back to the queue. That happens
-//! in two cases:
+//! in three cases:
 //!
+//! - The request must give way to the bytes that readers [wait for](crate::awaited).
 //! - The link is congested, so the controller of the connections has lowered their limit. The connections above the new
 //!   limit are shed.
 //! - The link has room at the end of the download, and other connections are idle (work stealing).
@@ -49,6 +50,8 @@ const SHED_PART_RTTS: u32 = 20;
 ///
 /// A preemption costs about one round trip, which a shorter download would not make up for.
 const MIN_LOAD_RTTS_LEFT: u32 = 50;
+/// Shortest time between two checks whether a request must give way. Each check takes the lock of the queue.
+const RIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which the kernel has retransmitted a lost SYN, and its answer should have arrived. The first
 /// retransmission happens after 1 s (RFC 6298, 2.1).
 const SYN_RETRIED: Duration = Duration::from_secs(2);
@@ -226,7 +229,19 @@ impl Transfer<'_> {
         let shared = self.shared;
         let file = self.file;
         let block = self.block();
-        let Some(part_bytes) = self.part_bytes_if_preempted(request) else { return Ok(()) };
+        // Preempt only at the end of a slice, because only whole slices are kept. A request for a term of Xet follows
+        // the rules of the module `terms` instead.
+        if !self.position.is_multiple_of(Layout::SLICE_BYTES) || self.term.is_some() {
+            return Ok(());
+        }
+        let gives_way = self.must_give_way(request);
+        // The parts of a request that gives way are shortened when they are handed out, which may be much later.
+        let part_bytes = if gives_way {
+            Some(self.layout.block_size().bytes())
+        } else {
+            self.part_bytes_if_preempted(request)
+        };
+        let Some(part_bytes) = part_bytes else { return Ok(()) };
 
         // At a block boundary, only whole blocks go back to the queue. Inside a block, the written slices are kept,
         // and the rest of the block is queued as parts.
@@ -242,6 +257,10 @@ impl Transfer<'_> {
             shared.release_readers_of_parts(file);
         }
 
+        if gives_way {
+            shared.queue.plan_after_readers(&self.remaining);
+        }
+
         tracing::debug!(
             event = "request_preempted",
             object = file.object().key,
@@ -251,21 +270,27 @@ impl Transfer<'_> {
         Err(RequestError::Preempted)
     }
 
-    /// Decides whether to preempt the request. Returns the size of the parts for the rest of its block, or `None` if
-    /// the request continues.
+    /// Whether the request gives way to readers.
+    fn must_give_way(&self, request: &OriginRequest<'_>) -> bool {
+        let now = Instant::now();
+        if self.connection.is_none() || now < request.next_rival_check.get() {
+            return false;
+        }
+        request.next_rival_check.set(now + RIVAL_CHECK_INTERVAL);
+
+        let received = self.position - request.start;
+        let body_time = (now - request.sent_at).saturating_sub(self.latency);
+        self.shared.must_give_way(self.file, self.remaining_range(), received, body_time)
+    }
+
+    /// Decides whether the request is shed, or shares its rest with idle connections. Returns the size of the parts for
+    /// the rest of its block, or `None` if the request continues.
     fn part_bytes_if_preempted(&self, request: &OriginRequest<'_>) -> Option<u64> {
         let number = self.connection?;
-        // Only requests to a distant store are preempted. A request for a term of Xet follows the rules of the module
-        // `terms` instead.
-        if !request.meter.is_far() || self.term.is_some() {
-            return None;
-        }
-
         let shared = self.shared;
         let left = self.end - self.position;
         let elapsed = request.sent_at.elapsed();
-        // Preempt only at the end of a slice, because only whole slices are kept.
-        if !self.position.is_multiple_of(Layout::SLICE_BYTES) || elapsed < MIN_TIME_LEFT {
+        if !request.meter.is_far() || elapsed < MIN_TIME_LEFT || self.position == request.start {
             return None;
         }
 

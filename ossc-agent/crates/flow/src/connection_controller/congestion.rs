@@ -217,6 +217,22 @@ impl CongestionDetector {
         if self.has_queue() { self.last_rate() } else { None }
     }
 
+    /// Whether a round has just ended with a queue, and with nearly the best throughput.
+    pub(super) fn is_filled(&self, now: Instant) -> bool {
+        let (Some(last), Some(round), Some(rtt)) = (self.history.last(), &self.round, self.rtt()) else {
+            return false;
+        };
+
+        // A round ends only if bytes arrive, so the last one may be long ago.
+        let is_recent = round.age(now) < 2 * self.round_duration(rtt);
+        is_recent && last.queued >= EMPTY_QUEUE && last.rate >= self.capacity * MIN_UTILIZATION
+    }
+
+    /// A queue makes round trips longer, so it also lengthens the round.
+    fn round_duration(&self, rtt: Duration) -> Duration {
+        (rtt * ROUND_RTTS + self.queue()).max(MIN_ROUND)
+    }
+
     /// Bytes per second of the last round.
     fn last_rate(&self) -> Option<f64> {
         self.history.last().map(|last| last.rate)
@@ -295,8 +311,7 @@ impl CongestionDetector {
     ) -> Option<Advice> {
         self.min_rtt = Some(self.min_rtt.map_or(sample.min_rtt, |rtt| rtt.min(sample.min_rtt)));
         let rtt = self.rtt()?;
-        // A queue makes round trips longer, so it also lengthens the round.
-        let duration = (rtt * ROUND_RTTS + self.queue()).max(MIN_ROUND);
+        let duration = self.round_duration(rtt);
 
         // A connection that is opened during a standing queue never sees the round trip without that queue, so its
         // minimum round trip is too long. Count the excess as queueing delay.

@@ -61,10 +61,14 @@ impl Round {
         sums.connections += f64::from(busy) * bytes;
     }
 
+    pub(super) fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.began)
+    }
+
     /// The averages of the round. `None` until the round has lasted for `duration` and some bytes have arrived.
     pub(super) fn signals(&self, duration: Duration, now: Instant) -> Option<Signals> {
-        let Self { began, bytes, sums } = *self;
-        let elapsed = now.saturating_duration_since(began);
+        let Self { bytes, sums, .. } = *self;
+        let elapsed = self.age(now);
         if elapsed < duration || bytes <= 0.0 {
             return None;
         }
