@@ -34,7 +34,7 @@ pub mod manifest;
 mod model_dirs;
 pub(crate) mod monitor;
 mod network_wait;
-mod observe;
+pub(crate) mod observe;
 mod outcome;
 mod protection;
 mod reexec;

@@ -12,11 +12,14 @@
 //!
 //! If a learned order cannot be read or saved, the error is only logged, because the load works without the order.
 
+mod record;
+
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+pub(crate) use self::record::OrderRecord;
 use super::target_filter::TargetFilter;
 use ossc_base::{Access, AccessKind, ByteRange, ByteSize, FileId, Layout, error_chain, lock};
 use ossc_config::Config;
@@ -39,9 +42,6 @@ pub(crate) enum Waiting {
 ///
 /// Such an order covers all readers together. Any other order is stored under the name of the reading command.
 const ALL_READERS: &str = "everybody";
-/// The percentage of the model that a run must have read in order to be saved. A run that read less ended early, or did
-/// not load the model.
-const MIN_PERCENT: u64 = 10;
 
 /// Records and predicts the accesses of one load.
 pub(crate) struct AccessLearner {
@@ -51,19 +51,11 @@ pub(crate) struct AccessLearner {
     is_recording: bool,
     /// Selects the processes whose reads are recorded. Readahead works for every reader.
     target_filter: TargetFilter,
-    recorder: AccessRecorder,
+    record: Arc<OrderRecord>,
     readahead: Mutex<Readahead>,
     positions: Arc<PositionTracker>,
     /// The learned order at the start of the load.
     plan: Plan,
-    /// Identifies the model in the store of recorded runs.
-    model: Model,
-    /// The name under which this load's order is stored (see [`command_key`]).
-    command: String,
-    /// When the load started, in milliseconds since the Unix epoch.
-    started_ms: u64,
-    /// Locked while a run is saved.
-    plan_store: Mutex<PlanStore>,
 }
 
 impl AccessLearner {
@@ -82,25 +74,30 @@ impl AccessLearner {
         let command = command_key(config);
         let layouts: Vec<Layout> = model_files.files().iter().map(|file| file.layout()).collect();
 
-        let plan_store = PlanStore::new(&config.state_dir);
+        // The loader leaves its working directory while the record is still in use.
+        let state_dir = std::path::absolute(&config.state_dir).unwrap_or_else(|_| config.state_dir.clone());
+        let plan_store = PlanStore::new(&state_dir);
         if let Some(shared) = shared {
             add_shared(&plan_store, &model, shared, "bucket", unix_time_ms());
         }
         let plan = load_learned_plan(&plan_store, &model, &command, &layouts);
 
+        let record = OrderRecord {
+            recorder: AccessRecorder::new(&layouts, ossc_sys::process::monotonic_ns()),
+            model,
+            command,
+            started_ms: unix_time_ms(),
+            plan_store: Mutex::new(plan_store),
+        };
         Self {
             is_recording: config.agent.observe,
             target_filter: TargetFilter::new(&config.agent.targets, config.observes_all_processes()),
-            recorder: AccessRecorder::new(&layouts, ossc_sys::process::monotonic_ns()),
+            record: Arc::new(record),
             readahead: Mutex::new(Readahead::new(layouts, &plan)),
             positions: Arc::default(),
-            started_ms: unix_time_ms(),
             model_files: Arc::clone(model_files),
             fetcher: fetcher.clone(),
-            plan_store: Mutex::new(plan_store),
             plan,
-            model,
-            command,
         }
     }
 
@@ -127,7 +124,7 @@ impl AccessLearner {
     /// Handles an access that the gate reports, by any process.
     pub(super) fn on_gate_access(&self, access: Access) {
         if self.is_recording && self.target_filter.matches(access.pid) {
-            self.recorder.record(&access);
+            self.record.add(&access);
         }
         self.read_ahead(access);
     }
@@ -138,32 +135,32 @@ impl AccessLearner {
         if access.kind == AccessKind::Unmap {
             return;
         }
-        self.recorder.record(&access);
+        self.record.add(&access);
         self.read_ahead(access);
     }
 
     /// Reads the learned orders of this model. Blocks on the disk.
     pub(super) fn recorded(&self) -> Option<RecordedRuns> {
-        lock(&self.plan_store).load(&self.model.id()).ok().flatten()
+        lock(&self.record.plan_store).load(&self.record.model.id()).ok().flatten()
     }
 
     /// Whether an order is known for this load's command, and not only for other commands. Blocks on the disk.
     pub(super) fn knows_command(&self) -> bool {
-        self.recorded().is_some_and(|recorded| recorded.commands.contains_key(&self.command))
+        self.recorded().is_some_and(|recorded| recorded.commands.contains_key(&self.record.command))
     }
 
     /// Imports the orders that another node learned, and fetches the rest of the model in the resulting order.
     ///
     /// Returns whether the order of this load's command is known afterwards. Blocks on the disk.
     pub(super) fn add_peer_order(&self, text: &[u8], waiting: Waiting) -> bool {
-        let plan_store = lock(&self.plan_store);
-        let is_added = add_shared(&plan_store, &self.model, text, "peer", unix_time_ms());
+        let plan_store = lock(&self.record.plan_store);
+        let is_added = add_shared(&plan_store, &self.record.model, text, "peer", unix_time_ms());
         if !is_added {
             return false;
         }
 
         let layouts: Vec<Layout> = self.model_files.files().iter().map(|file| file.layout()).collect();
-        let plan = load_learned_plan(&plan_store, &self.model, &self.command, &layouts);
+        let plan = load_learned_plan(&plan_store, &self.record.model, &self.record.command, &layouts);
         lock(&self.readahead).set_plan(&plan);
         for (file, range) in self.fetch_order(&plan, waiting) {
             self.fetcher.plan(file, range);
@@ -203,64 +200,9 @@ impl AccessLearner {
         }
     }
 
-    /// The number of blocks that were accessed so far, and the number of all blocks.
-    pub(super) fn touched_blocks(&self) -> (u64, u64) {
-        self.recorder.touched_blocks()
-    }
-
-    /// Saves the accesses so far, in place of what this load saved before. Blocks on the disk.
-    pub(crate) fn save(&self) {
-        let steps = self.model.to_stored(&self.recorder.steps());
-        let run = Run { version: self.model.version.clone(), started_ms: self.started_ms, steps };
-
-        let plan_store = lock(&self.plan_store);
-        let known = plan_store.load(&self.model.id()).unwrap_or_else(|error| {
-            tracing::warn!(
-                event = "learned_order_unreadable",
-                error = error_chain(&error),
-                "cannot read the learned order; this load's read order will replace it"
-            );
-            None
-        });
-        let mut recorded = known.unwrap_or_else(|| RecordedRuns::new(&self.model));
-
-        let touched = run.bytes();
-        let total = recorded.size();
-        // This is `touched / total < MIN_PERCENT / 100`, written without a division.
-        if touched.saturating_mul(100) < total.saturating_mul(MIN_PERCENT) {
-            tracing::debug!(
-                event = "order_not_learned",
-                touched = %ByteSize(touched),
-                "not saving the read order, because too little of the model was read"
-            );
-            return;
-        }
-        let is_already_saved = recorded.runs(&self.command, &run.version).contains(&&run);
-        if is_already_saved {
-            return;
-        }
-
-        let steps = run.steps.len();
-        recorded.source.clone_from(&self.model.source);
-        recorded.add(&self.command, run);
-        match plan_store.save(&recorded) {
-            Ok(()) => {
-                tracing::info!(
-                    event = "order_learned",
-                    command = self.command,
-                    steps,
-                    touched = %ByteSize(touched),
-                    "saved the read order for the next load"
-                );
-            }
-            Err(error) => {
-                tracing::warn!(
-                    event = "order_save_failed",
-                    error = error_chain(&error),
-                    "cannot save the read order for the next load"
-                );
-            }
-        }
+    /// The accesses so far. The record holds no file of the model, so it may outlive the load.
+    pub(crate) fn record(&self) -> &Arc<OrderRecord> {
+        &self.record
     }
 }
 

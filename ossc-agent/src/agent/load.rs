@@ -146,8 +146,6 @@ pub(super) async fn run(
     match exit {
         Exit::Ended(outcome) => {
             ServiceNotifier::stopping();
-            // Start to detach the probes now. That takes the kernel some time, which then overlaps with the shutdown.
-            agent.parts.probes.detach();
             // A load that ends because the model is complete leaves that model for later readers.
             let is_model_unneeded = agent.is_model_unneeded && outcome != Outcome::Complete;
             agent.shut_down().await?;

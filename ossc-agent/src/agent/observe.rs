@@ -8,7 +8,7 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use super::holes::HoleSearchLog;
 use super::learn::AccessLearner;
 use super::target_filter;
-use ossc_base::error_chain;
+use ossc_base::{error_chain, lock};
 use ossc_bpf::{ProbeEvent, Probes};
 use ossc_config::Config;
 use ossc_modeldir::{File, ModelFiles};
@@ -26,7 +26,7 @@ use ossc_sys::privileges;
 ///
 /// The timeout is meant to include the first request to a server that has just started. That request may access blocks
 /// that the server's startup did not access.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The probes of a load.
 pub(super) struct ProbeSession {
@@ -36,8 +36,9 @@ pub(super) struct ProbeSession {
     attaching: Option<oneshot::Receiver<Option<Probes>>>,
     /// Sends the model's files to the thread that attaches the probes. `None` once the files are sent.
     observed: Option<mpsc::Sender<Observed>>,
-    /// Processes to observe as soon as the probes are attached.
-    added_pids: Vec<u32>,
+    /// Processes to observe as soon as the probes are attached. The thread that attaches them adds these itself, because
+    /// the event loop may be busy until a short program has ended.
+    added_pids: Arc<Mutex<Vec<u32>>>,
     /// The cgroups of `--cgroup`. The probes keep a table of cgroups, and each cgroup has the same index there as here.
     cgroups: Vec<NamedCgroup>,
     /// The number of blocks that were accessed so far.
@@ -92,8 +93,10 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     // Use a new thread, because the threads of the async runtime lack the capabilities for loading eBPF programs.
     let (sender, attaching) = oneshot::channel();
     let (observed_sender, observed_receiver) = mpsc::channel();
+    let added_pids = Arc::new(Mutex::new(Vec::new()));
+    let early_pids = Arc::clone(&added_pids);
     let attach_and_send = move || {
-        let probes = attach(&probe_config, &observed_receiver);
+        let probes = attach(&probe_config, &observed_receiver, &early_pids);
         // This thread needs no capability any more, so drop them all.
         privileges::retain_capabilities(privileges::NONE);
         // If the load is over, the send fails and drops the probes, which detaches them.
@@ -113,6 +116,7 @@ pub(super) fn start(config: &Config) -> ProbeSession {
     ProbeSession {
         attaching: Some(attaching),
         observed: Some(observed_sender),
+        added_pids,
         cgroups,
         ..ProbeSession::new(/* probes */ None)
     }
@@ -120,7 +124,11 @@ pub(super) fn start(config: &Config) -> ProbeSession {
 
 /// Attaches the probes, waits until [`ProbeSession::watch`] sends the model's files, and adds these files to the
 /// probes. Returns `None` if the probes cannot be attached, or if the load ended.
-fn attach(config: &ossc_bpf::ProbeConfig, observed_receiver: &mpsc::Receiver<Observed>) -> Option<Probes> {
+fn attach(
+    config: &ossc_bpf::ProbeConfig,
+    observed_receiver: &mpsc::Receiver<Observed>,
+    added_pids: &Mutex<Vec<u32>>,
+) -> Option<Probes> {
     // The probes need their event handler, `sink`, before the files exist. So the handler finds the files in this cell,
     // and drops events until the cell is filled below.
     let observed = Arc::new(OnceLock::<Observed>::new());
@@ -175,10 +183,26 @@ fn attach(config: &ossc_bpf::ProbeConfig, observed_receiver: &mpsc::Receiver<Obs
         }
     }
 
+    for pid in std::mem::take(&mut *lock(added_pids)) {
+        observe_process(&probes, pid);
+    }
+
     // A program may have mapped a file before the probes watched it.
     probes.find_mappings();
     probes.summary().log();
     Some(probes)
+}
+
+/// Lets the probes observe a process and its descendants.
+fn observe_process(probes: &Probes, pid: u32) {
+    if let Err(error) = probes.add_pid(pid) {
+        tracing::warn!(
+            event = "process_not_observed",
+            pid,
+            error = error_chain(&error),
+            "the eBPF probes cannot observe the process; its read order may not be learned"
+        );
+    }
 }
 
 impl ProbeSession {
@@ -187,7 +211,7 @@ impl ProbeSession {
             probes,
             attaching: None,
             observed: None,
-            added_pids: Vec::new(),
+            added_pids: Arc::default(),
             cgroups: Vec::new(),
             touched_blocks: 0,
             last_new_touch: Instant::now(),
@@ -218,7 +242,8 @@ impl ProbeSession {
             None
         });
 
-        for pid in std::mem::take(&mut self.added_pids) {
+        let added_pids = std::mem::take(&mut *lock(&self.added_pids));
+        for pid in added_pids {
             self.add_pid(pid);
         }
         self.poll_cgroups();
@@ -268,29 +293,18 @@ impl ProbeSession {
         self.probes.is_some() && (touched == total_blocks || is_idle)
     }
 
-    /// Detaches the probes on another thread, because this waits for the kernel.
-    pub(super) fn detach(&mut self) {
-        if let Some(probes) = self.probes.take() {
-            tokio::task::spawn_blocking(move || {
-                drop(probes);
-                tracing::info!(event = "probes_detached", "eBPF probes detached");
-            });
-        }
+    /// Ends the session. Dropping the result detaches the probes, which waits for the kernel.
+    pub(super) fn take(&mut self) -> Option<Probes> {
+        // The probes may have been attached so recently that `attached` has not received them.
+        self.probes.take().or_else(|| self.attaching.take()?.try_recv().ok()?)
     }
 
     /// Also observes this process and its descendants, as soon as the probes are attached.
     pub(super) fn add_pid(&mut self, pid: u32) {
         if self.is_attaching() {
-            self.added_pids.push(pid);
-        } else if let Some(probes) = &self.probes
-            && let Err(error) = probes.add_pid(pid)
-        {
-            tracing::warn!(
-                event = "process_not_observed",
-                pid,
-                error = error_chain(&error),
-                "the eBPF probes cannot observe the process; its read order may not be learned"
-            );
+            lock(&self.added_pids).push(pid);
+        } else if let Some(probes) = &self.probes {
+            observe_process(probes, pid);
         }
     }
 }

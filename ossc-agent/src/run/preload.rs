@@ -7,6 +7,7 @@
 pub(crate) mod connector;
 pub(crate) mod coordinator;
 pub(super) mod downloader;
+mod first_opens;
 pub(crate) mod library;
 pub(crate) mod report;
 mod server;

@@ -55,10 +55,10 @@ impl AgentLoop<'_> {
 
     /// Ends the load.
     pub(super) async fn shut_down(mut self) -> Result<(), Error> {
+        // The kernel needs some time to detach the probes, which overlaps with the rest of the shutdown.
+        let order = self.end_observation();
         let stopped = self.stop_parts().await;
 
-        // Start to save the order in which the files were read, so that the next load can fetch in that order.
-        let order = self.save_access_order();
         let readers = self.parts.learner.positions().readers();
         let incomplete = self.progress().files.incomplete();
         let model_dir = self.load.placement.destination.model_dir().to_owned();

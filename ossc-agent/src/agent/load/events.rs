@@ -94,10 +94,9 @@ impl AgentLoop<'_> {
         }
 
         // Stop observing reads once every block has been read, or no new block has been read for a long time.
-        let (touched_blocks, total_blocks) = self.parts.learner.touched_blocks();
+        let (touched_blocks, total_blocks) = self.parts.learner.record().touched_blocks();
         if self.is_complete() && self.parts.probes.is_finished(touched_blocks, total_blocks, Instant::now()) {
-            self.parts.probes.detach();
-            self.save_access_order();
+            self.end_observation();
         }
     }
 
@@ -215,8 +214,22 @@ impl AgentLoop<'_> {
 
     /// Saves the access order on another thread, because the save blocks on the disk.
     pub(super) fn save_access_order(&self) -> JoinHandle<()> {
-        let learner = Arc::clone(&self.parts.learner);
-        tokio::task::spawn_blocking(move || learner.save())
+        let record = Arc::clone(self.parts.learner.record());
+        tokio::task::spawn_blocking(move || record.save())
+    }
+
+    /// Detaches the probes, and then saves the access order. Only detached probes have reported their last accesses.
+    pub(super) fn end_observation(&mut self) -> JoinHandle<()> {
+        let probes = self.parts.probes.take();
+        let record = Arc::clone(self.parts.learner.record());
+
+        tokio::task::spawn_blocking(move || {
+            if let Some(probes) = probes {
+                drop(probes);
+                tracing::info!(event = "probes_detached", "eBPF probes detached");
+            }
+            record.save();
+        })
     }
 
     /// Schedules a restart for the earliest time that `reexec::MIN_UPTIME` allows, unless one is already scheduled.

@@ -17,6 +17,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::first_opens::LaterOpens;
 use super::report::Report;
 use super::server::{self, Identity, Server};
 use crate::agent::download::{StopSignals, block_on, log_completion};
@@ -85,6 +86,10 @@ pub(in crate::run) fn run(
         Ok(())
     })
     .ok();
+
+    if let Some(later_opens) = program.later_opens {
+        later_opens.begin(program.lifeline, &program.needs);
+    }
 }
 
 /// Downloads until the model is complete, or until no process of the program needs it.
@@ -172,7 +177,13 @@ async fn attempt(
         && config.agent.observe
     {
         server.record_opens();
-        server.learner.save();
+        server.learner.record().save();
+
+        let is_complete = result.as_ref().is_ok_and(|download| download.is_complete);
+        observer.program.later_opens = is_complete.then(|| LaterOpens {
+            opens: Arc::clone(&server.opens),
+            record: Arc::clone(server.learner.record()),
+        });
     }
     AttemptEnd { result, version: observer.version, obstacle: observer.obstacle }
 }
@@ -241,12 +252,14 @@ pub(in crate::run) struct Program {
     /// The owner and the standbys all hold this lock. It tells the library that some downloader is alive
     /// (`ossc_preload::protocol`).
     standby_lock: Option<File>,
+    /// Completes the record of the order after a complete download.
+    later_opens: Option<LaterOpens>,
 }
 
 impl Program {
     pub(in crate::run) fn new(lifeline: Lifeline, stop: StopSignals, needs: Needs) -> Self {
         let output = OutputWatch::new(lifeline.program());
-        Self { lifeline, stop, needs, output, standby_lock: None }
+        Self { lifeline, stop, needs, output, standby_lock: None, later_opens: None }
     }
 
     fn has_started(&self) -> bool {

@@ -18,11 +18,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, WatchDescriptor};
-
+use super::first_opens::{FirstOpens, whole_file_access};
 use crate::agent::learn::AccessLearner;
 use crate::run::ready::wait_mark::Wait;
-use ossc_base::{Access, AccessKind, ByteRange, FileId, Object, lock};
+use ossc_base::{ByteRange, FileId, Object, lock};
 use ossc_config::Config;
 use ossc_fetch::{FetchError, Fetcher};
 use ossc_gate::{GateMetrics, WaitingReader};
@@ -39,10 +38,6 @@ const HEAD_BYTES: u64 = 32 << 20;
 /// The number of bytes at the end of a file that a program may read early. llama.cpp seeks to the end of a file, and
 /// the C library then reads one buffer there.
 const TAIL_BYTES: u64 = 1 << 20;
-/// Maximum number of files that are watched for their first open(2).
-///
-/// Linux 5.10 allows a user 8,192 inotify watches, and this leaves most of them to other programs.
-const MAX_WATCHES: usize = 1024;
 /// How long the server waits for the request on a new connection, and how long [`serves`] waits for its answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,11 +56,8 @@ pub(super) struct Server {
     waiting: Mutex<Vec<(FileId, Arc<HeldReader>)>>,
     /// The list and the counters of waiting readers, for `ossc-agent status`.
     readers: GateMetrics,
-    /// Reports when a program opens a file that is already complete. The library sends no request for such a file, so
-    /// the recorded order would otherwise lack it.
-    inotify: Option<Inotify>,
-    /// The file of each inotify watch.
-    watched: Mutex<HashMap<WatchDescriptor, Arc<File>>>,
+    /// Reports the opens of complete files, for which the library sends no request.
+    pub(super) opens: Arc<FirstOpens>,
 }
 
 /// A hash that is equal for loads of the same files.
@@ -256,9 +248,13 @@ impl Server {
             identity,
             readers,
             waiting: Mutex::default(),
-            inotify: Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok(),
-            watched: Mutex::default(),
+            opens: Arc::new(FirstOpens::new()),
         });
+
+        // The program may open these files before the download has reported them.
+        for file in model.files().iter().filter(|file| file.is_complete() && file.is_visible()) {
+            server.opens.watch(file);
+        }
 
         let weak = Arc::downgrade(&server);
         let accept = move || Self::accept_requests(&listener, &weak);
@@ -348,7 +344,7 @@ impl Server {
 
         // Record the earlier opens of complete files first, so that the recorded order is the order of the opens.
         self.record_opens();
-        self.record(file);
+        self.learner.on_probe_access(whole_file_access(file.id(), file.range()));
     }
 
     /// Releases the readers of a file that has replaced its placeholder, or that is complete without a name.
@@ -359,9 +355,7 @@ impl Server {
             !is_answered
         });
 
-        if !file.is_anonymous() {
-            self.watch_first_open(file);
-        }
+        self.opens.watch(file);
     }
 
     /// Fails the readers of a file whose bytes arrived, but did not pass their verification.
@@ -371,43 +365,9 @@ impl Server {
         }
     }
 
-    /// Watches a file for [`Self::record_opens`]. If no watch can be added, the only harm is that the recorded order
-    /// lacks this file.
-    fn watch_first_open(&self, file: &Arc<File>) {
-        let Some(inotify) = &self.inotify else { return };
-        let mut watched = lock(&self.watched);
-        if watched.len() < MAX_WATCHES
-            && let Ok(watch) =
-                inotify.add_watch(file.path(), AddWatchFlags::IN_OPEN | AddWatchFlags::IN_ONESHOT)
-        {
-            watched.insert(watch, Arc::clone(file));
-        }
-    }
-
     /// Records the complete files that programs opened since the last call.
     pub(super) fn record_opens(&self) {
-        let Some(inotify) = &self.inotify else { return };
-        let mut watched = lock(&self.watched);
-
-        // The read fails if no event is pending.
-        for event in inotify.read_events().unwrap_or_default() {
-            if let Some(file) = watched.remove(&event.wd) {
-                self.record(&file);
-            }
-        }
-    }
-
-    /// Tells the learner that a program needs this whole file. The access is reported as a mapping of the file, by an
-    /// unknown process.
-    fn record(&self, file: &File) {
-        self.learner.on_probe_access(Access {
-            file: file.id(),
-            range: file.range(),
-            kind: AccessKind::Map,
-            pid: 0,
-            tid: 0,
-            at_ns: ossc_sys::process::monotonic_ns(),
-        });
+        self.opens.report(|access| self.learner.on_probe_access(access));
     }
 }
 

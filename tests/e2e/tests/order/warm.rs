@@ -58,6 +58,21 @@ fn with_only_the_folder(site: &TestNode) -> AgentCommand {
 }
 
 #[test]
+fn a_program_that_ends_right_after_its_reads_leaves_its_order() -> anyhow::Result<()> {
+    let site = TestNode::new(FileSystem::Ext4, Config::default(), shards(2, 4 * MIB))?;
+    let begin = site.scratch_dir().join("begin");
+    let script = r#"until test -e "$0"; do sleep 0.01; done; exec cat "$MODEL_DIR"/*.bin > /dev/null"#;
+    let agent = site.agent().command(["sh", "-c", script, &begin.to_string_lossy()]).spawn()?;
+
+    // Only the probes see the reads of complete files.
+    agent.wait_for("command_started")?;
+    agent.wait_for(PROBES_ATTACHED)?;
+    agent.wait_for(ALL_COMPLETE)?;
+    std::fs::write(begin, "")?;
+    agent.wait()?.expect_event("order_learned", &["8.0 MiB"])
+}
+
+#[test]
 fn a_complete_folder_is_warmed_in_the_learned_order_without_its_source_slow() -> anyhow::Result<()> {
     for store in [Dialect::Oss, Dialect::S3, Dialect::Azure, Dialect::HuggingFace] {
         let site =
