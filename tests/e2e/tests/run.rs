@@ -1,6 +1,7 @@
 //! Tests of `ossc-agent run`: each way, and what the program gets in it.
 
 mod abandoned;
+mod awaited;
 mod cache;
 mod cache_contents;
 mod commands;
@@ -15,6 +16,7 @@ mod first_minute;
 mod gguf_urls;
 mod hub_agent;
 mod in_memory;
+mod later_opens;
 mod lifetime;
 mod listings;
 pub(crate) mod llama;

@@ -9,6 +9,7 @@
 //! engines take on a cold machine (`starts`) and during a download (`overlap`), also to a slow disk (`disk`). `large` is a scale model of a large machine.
 //! `xet` compares downloads from a hub with those of Hugging Face's client. `scaling` shows how the time grows with the input.
 //! `complete` shows what `run` adds to a start that needs no download. `minio` compares downloads from a real MinIO with s5cmd.
+//! `readers` shows how long a program waits for its shards on a full link, and with a learned order.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -36,6 +37,7 @@ mod overlap;
 mod page;
 mod quotes;
 mod reader;
+mod readers;
 mod reads;
 mod results;
 mod scaling;
@@ -148,10 +150,14 @@ pub(crate) struct Args {
     /// Instead, start the next release of a cached model beside s5cmd, and a model among 2,000; writes docs/bench/starts.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
     cache: bool,
+    /// Instead, time a program that maps shards during a load; a COLUMN is then slow-store, slow-tcp, gigabit-tcp or order;
+    /// writes docs/bench/starts.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
+    readers: bool,
     /// Instead, download from a real MinIO, whose only checksum is MD5, beside s5cmd; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
     minio: bool,
-    /// With --minio, --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --trace or --overlap, measure this build
+    /// With --minio, --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --readers, --trace or --overlap, measure this build
     /// of the agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -212,6 +218,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
     // A wrong name is reported before the builds.
     if args.tcp {
         tcp::cases(&args.columns)?;
+    } else if args.readers {
+        readers::cases(&args.columns)?;
     } else if args.nodes {
         nodes::cases(&args.columns)?;
     } else if args.scaling {
@@ -279,6 +287,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (Some(LARGE), large::report(args, &conditions, scratch.path()))
     } else if args.tcp {
         (None, tcp::report(args, &conditions, scratch.path()))
+    } else if args.readers {
+        (None, readers::report(args, &conditions))
     } else if args.nodes {
         (None, nodes::report(args, &conditions, scratch.path()))
     } else {
