@@ -7,6 +7,7 @@
 
 mod owner;
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -128,22 +129,29 @@ pub(super) fn model_dir_of(url: &str) -> Option<PathBuf> {
 fn named_entries(cache: &UserCache, names: &[String]) -> Result<Vec<Entry>, Exit> {
     let mut entries = entries::list(&cache.roots);
     let is_cached = |name: &str| entries.iter().any(|entry| entry.has_name(name));
-    if let Some(unknown) = names.iter().find(|name| !is_cached(name)) {
-        return Err(exit::with_message(owner::explain(unknown, &cache.roots), Exit::USAGE));
+
+    let mut known = Vec::new();
+    for name in names {
+        // A URL has other spellings, such as `s3a://`, or another part of a split model.
+        let usual = || Some(ossc_config::locate(cache, name)?.1.url).filter(|url| is_cached(url));
+        let Some(name) = Some(name.clone()).filter(|name| is_cached(name)).or_else(usual) else {
+            return Err(exit::with_message(owner::explain(name, &cache.roots), Exit::USAGE));
+        };
+        known.push(name);
     }
 
-    entries.retain(|entry| names.iter().any(|name| entry.has_name(name)));
+    entries.retain(|entry| known.iter().any(|name| entry.has_name(name)));
     Ok(entries)
 }
 
 fn prune(cache: &UserCache, names: &[String], limits: Limits, is_dry_run: bool) -> Exit {
-    if !names.is_empty()
-        && let Err(exit) = named_entries(cache, names)
-    {
-        return exit;
-    }
+    let named = match named_entries(cache, names) {
+        Ok(named) => named,
+        Err(exit) => return exit,
+    };
+    let folders: HashSet<_> = named.iter().map(|entry| &entry.model_dir).collect();
 
-    let is_wanted = |entry: &Entry| names.is_empty() || names.iter().any(|name| entry.has_name(name));
+    let is_wanted = |entry: &Entry| names.is_empty() || folders.contains(&entry.model_dir);
     let pruning = match block_on(async { Ok(prune::plan(cache, limits, is_wanted).await) }) {
         Ok(pruning) => pruning,
         Err(error) => return exit::with_message(error_chain(&error), exit::from_error(&error)),

@@ -185,6 +185,9 @@ pub(crate) fn newest(config: &Config) -> Result<LoadSpec, Error> {
     // weights show it: Mistral's format has `consolidated*.safetensors`, and the usual one has `model*.safetensors`.
     let weights = if has_all_files {
         Weights::All
+    } else if !objects.is_empty() && objects.iter().all(|object| ossc_formats::gguf::is_weights(&object.name))
+    {
+        Weights::Gguf { tag: None, has_projector: false }
     } else if !has_safetensors("consolidated") {
         Weights::Indexed
     } else if has_safetensors("model") {

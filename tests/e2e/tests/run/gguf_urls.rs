@@ -160,6 +160,8 @@ fn llama_cpp_gets_the_only_model_of_a_folder() -> anyhow::Result<()> {
         expect_engine(&machine, bare(start).arg("--offline"), line, wanted)?;
     }
 
+    expect(&mut agent(&machine, &["verify", &format!("{BUCKET}/tiny")])?, exit::OK)?;
+
     // A second model may be the start of an upload, so the engine gets its copy.
     machine.put("tiny/new.gguf", "c");
     expect_engine(&machine, bare(machine.run()), line, wanted)

@@ -106,7 +106,8 @@ fn rm_takes_a_prefix_and_says_what_it_has_freed() -> anyhow::Result<()> {
         site.command(&["download", "--cache", &site.url(model)], exit::OK)?;
     }
 
-    let said = site.command(&["cache", "rm", "--dry-run", &site.url("qwen/v1")], exit::OK)?;
+    let other_spelling = site.url("qwen/v1").replace("s3:", "s3a:");
+    let said = site.command(&["cache", "rm", "--dry-run", &other_spelling], exit::OK)?;
     ensure!(said.trim_end().ends_with(" KiB"), "shared weights are not freed: {said}");
     for option in ["--dry-run", "--"] {
         let said = site.command(&["cache", "rm", option, &site.url("qwen")], exit::OK)?;
