@@ -10,6 +10,7 @@
 //! `xet` compares downloads from a hub with those of Hugging Face's client. `scaling` shows how the time grows with the input.
 //! `complete` shows what `run` adds to a start that needs no download. `minio` compares downloads from a real MinIO with s5cmd.
 //! `readers` shows how long a program waits for its shards on a full link, and with a learned order.
+//! `library` serves a library of models, beside FUSE mounts.
 //!
 //! The speed of a shared or virtual machine changes by the minute, so the contenders take turns, and the tables show
 //! medians and ratios.
@@ -27,6 +28,7 @@ mod engines;
 mod first_token;
 mod large;
 mod layers;
+mod library;
 mod loads;
 mod memory;
 mod minio;
@@ -157,7 +159,11 @@ pub(crate) struct Args {
     /// Instead, download from a real MinIO, whose only checksum is MD5, beside s5cmd; writes docs/bench/sources.md
     #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "columns", "tool"])]
     minio: bool,
-    /// With --minio, --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --readers, --trace or --overlap, measure this build
+    /// Instead, serve a library of models in a real MinIO with llama.cpp's router, beside s3fs and rclone; a COLUMN is then
+    /// token, storm or listing; writes docs/bench/starts.md
+    #[arg(long, group = "builds", conflicts_with_all = ["loads", "nics", "warm", "reads", "starts", "quick", "tool"])]
+    library: bool,
+    /// With --library, --minio, --xet, --tcp, --nodes, --large, --layers, --disk, --share, --scaling, --complete, --readers, --trace or --overlap, measure this build
     /// of the agent, and only print the report; --tcp takes several, and --overlap also reads `OSSC_AGENT`
     #[arg(long, value_name = "PROGRAM", requires = "builds")]
     agent: Vec<PathBuf>,
@@ -224,6 +230,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         nodes::cases(&args.columns)?;
     } else if args.scaling {
         scaling::cases(&args.columns)?;
+    } else if args.library {
+        library::cases(&args.columns)?;
     } else if !args.disk && !args.starts && !args.overlap && !args.large && !args.trace && !args.xet {
         comparison::columns(&args.columns)?;
     }
@@ -235,7 +243,7 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         build::build()?;
     }
     match agent {
-        _ if args.minio => {}
+        _ if args.minio || args.library => {}
         None => Server::build()?,
         // The debug profile optimises the server, too.
         Some(_) => build::debug(&["oss-server"])?,
@@ -261,6 +269,8 @@ pub(crate) fn bench(args: &Args) -> Result<()> {
         (Some(SOURCES), layers::report(rounds, agent, &conditions, scratch.path()))
     } else if args.minio {
         (Some(SOURCES), minio::report(args, &conditions, scratch.path()))
+    } else if args.library {
+        (None, library::report(args, &conditions))
     } else if args.disk {
         setup::slow_disk()?;
         (

@@ -18,6 +18,14 @@ pub fn bench() -> Result<()> {
     if Path::new("/usr/include/fuse3").exists() { Ok(()) } else { install_packages(&["libfuse3-dev"]) }
 }
 
+/// Installs the FUSE mounts of `bench --library`, but for rclone.
+pub fn mounts() -> Result<()> {
+    programs(&[
+        needs("s3fs", "s3fs", "a mount to compare with"),
+        needs("fusermount3", "fuse3", "mounts a bucket"),
+    ])
+}
+
 /// Installs a server of NFS, for the tests `nfs::`.
 pub(crate) fn nfs() -> Result<()> {
     if find("ganesha.nfsd").is_some() {

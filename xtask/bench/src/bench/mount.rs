@@ -50,6 +50,11 @@ impl Mount {
         Ok(mount)
     }
 
+    /// Takes over a file system that another program has mounted.
+    pub(super) fn adopt(at: PathBuf) -> Self {
+        Self(at)
+    }
+
     /// Mount point.
     pub(super) fn path(&self) -> &Path {
         &self.0
