@@ -47,7 +47,8 @@ enum Limit {
 impl Site {
     fn new(dialect: Dialect, disk: Scratch) -> anyhow::Result<Self> {
         let machine = from_store(dialect, || Machine::new(on_own_address(), Vec::new()))?;
-        let read = format!("uniq -c <\"$2\"/{WEIGHTS} | xargs");
+        // uniq opens its file with freopen(3).
+        let read = format!("uniq -c \"$2\"/{WEIGHTS} | xargs");
         let script =
             format!("#!/bin/sh -e\necho \"$2\"\ntest -d \"$2\" || exit 0\n{read}\n{WAIT_IN_SHELL}\n{read}\n");
         machine.install("vllm", &script)?;

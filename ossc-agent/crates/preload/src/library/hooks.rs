@@ -147,6 +147,7 @@ hooks! {
     open open64 __open_2 __open64_2 => open(PathArg::Plain(0));
     openat openat64 __openat_2 __openat64_2 => open(PathArg::AfterFolder(1));
     fopen fopen64 => open_stream();
+    freopen freopen64 => reopen_stream();
     realpath __realpath_chk => real_path(ResultIn::BufferArg);
     canonicalize_file_name => real_path(ResultIn::NewMemory);
     stat stat64 lstat lstat64 => inspect(PathArg::Plain(0), Some(MetadataArg::Stat(1)));

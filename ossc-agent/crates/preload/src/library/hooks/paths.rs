@@ -62,6 +62,11 @@ impl MetadataArg {
     }
 }
 
+/// Whether a stream with this mode of fopen(3) cannot be written.
+fn only_reads(mode: &[u8]) -> bool {
+    mode.starts_with(b"r") && !mode.contains(&b'+')
+}
+
 impl Call {
     /// The descriptor of the folder in which a relative path begins.
     fn folder(self, path: PathArg) -> i32 {
@@ -271,7 +276,7 @@ impl Call {
     pub(super) unsafe fn open_stream(self) -> isize {
         let [path, mode, ..] = self.words;
         let may_be_lazy = text(mode) == b"rb" && text(path).ends_with(b".gguf") && has_lazy_streams();
-        let is_for_reading = text(mode).starts_with(b"r") && !text(mode).contains(&b'+');
+        let is_for_reading = only_reads(text(mode));
         let into_stream = |lazy: Fd| lazy_stream(lazy, mode);
         let open_lazily =
             |file: &CPath| if may_be_lazy { into_stream(lazy_file::open(AT_FDCWD, file)?) } else { None };
@@ -300,6 +305,34 @@ impl Call {
             return lazy;
         }
         stream
+    }
+
+    /// The hook of freopen(3). That call closes its stream if it fails, so it is made only when the file is complete.
+    pub(super) unsafe fn reopen_stream(self) -> isize {
+        let [name, mode, ..] = self.words;
+        // Without a name, the call only changes the mode of its stream.
+        if name == 0 {
+            return self.run();
+        }
+
+        let path = PathArg::Plain(0);
+        if !self.may_access(tree::OPEN, path) {
+            return fail(EIO, FAILS_WITH_NULL);
+        }
+        if !lazy_file::may_open(text(name)) {
+            return fail(failure(), FAILS_WITH_NULL);
+        }
+
+        let open_in_view = |stand_in: &CPath| {
+            if !only_reads(text(mode)) {
+                return fail(EROFS, FAILS_WITH_NULL);
+            }
+            let never_lazy: Option<fn(Fd) -> Option<isize>> = None;
+            let opened = self.open_in_view(path, stand_in, never_lazy, |call| call.run());
+            opened.unwrap_or_else(|| fail(failure(), FAILS_WITH_NULL))
+        };
+        self.with_stand_in(path, open_in_view)
+            .unwrap_or_else(|| self.retry(path, |_| None, |call| call.run()))
     }
 
     /// The hook of realpath(3), which also resolves placeholders and the descriptors of files in memory.
