@@ -93,6 +93,7 @@ impl Machine {
     fn filled_in(&self, line: &str) -> anyhow::Result<String> {
         let mut line = line.replace("qwen3/v2", "qwen3/").replace("s3://my-bucket/qwen3/", &self.s3.path());
         line = line.replace("s3://my-bucket/qwen3", self.s3.path().trim_end_matches('/'));
+        line = line.replace("s3://models/library/", &self.s3.path());
         line = line.replace("oss://my-bucket/qwen3/", &self.oss.path());
         line = line.replace("http://minio.example:9000", &self.s3.server().endpoint());
         line = line.replace("oss-cn-hangzhou-internal.aliyuncs.com", &self.oss.server().endpoint());
