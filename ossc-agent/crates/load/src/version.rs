@@ -91,9 +91,10 @@ fn failure_of_request(error: &ossc_origin::Error) -> Failure {
         Origin::NoObject { .. } => Failure::EmptySource,
         Origin::Service(response) if response.status == 404 => Failure::EmptySource,
         Origin::File { source, .. } if source.kind() == ErrorKind::NotFound => Failure::EmptySource,
-        Origin::Changed { .. } | Origin::Listing { .. } | Origin::Unpacked { .. } => {
-            Failure::IncompleteSource
-        }
+        Origin::Changed { .. }
+        | Origin::Listing { .. }
+        | Origin::AllExcluded { .. }
+        | Origin::Unpacked { .. } => Failure::IncompleteSource,
         _ => Failure::Refusal,
     }
 }

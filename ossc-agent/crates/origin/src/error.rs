@@ -72,6 +72,12 @@ pub enum Error {
     /// A listing that cannot be used.
     #[error("cannot use the listing of {target}: {reason}")]
     Listing { target: String, reason: String },
+    /// The source has objects, but the patterns leave none of them.
+    #[error(
+        "cannot use the listing of {target}: all of its {count} objects are excluded; \
+         hint: check --include and --exclude"
+    )]
+    AllExcluded { target: String, count: usize },
     /// A manifest, a page of a listing or another document is larger than the client accepts.
     #[error(
         "{target}: the response exceeds the limit of {limit} for a manifest or a page of a listing; \

@@ -3,6 +3,7 @@
 //! Each case is set up for root and for an ordinary user. The doctor goes first, and must change nothing.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -257,6 +258,17 @@ const DOWNLOADS: &[Case] = &[
             Ok(it.download_without_dir().arg(file.join("model")))
         },
         ("load", "fail", "Not a directory"),
+    ),
+    (
+        "another file under the name of an object",
+        |it| {
+            let folder = it.machine.home().join("folder");
+            fs::create_dir(&folder)?;
+            fs::set_permissions(&folder, fs::Permissions::from_mode(0o777))?;
+            fs::write(folder.join("notes.txt"), "my own notes")?;
+            with_object(it, "notes.txt", Object::bytes("theirs"), it.download_without_dir().arg(folder))
+        },
+        ("load", "fail", "in the way"),
     ),
 ];
 

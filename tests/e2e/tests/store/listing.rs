@@ -204,7 +204,10 @@ pub(crate) fn include_and_exclude_patterns_select_objects() -> anyhow::Result<()
     load(&site, &arguments)?.expect_event("pattern_unmatched", &["*.onnx"])?;
     ensure!(extra_files(&site)? == ["config.json"], "{:?}", extra_files(&site)?);
     let exclude = |pattern: &str| site.agent().option("--exclude", pattern);
-    expect_failure(&exclude("*"), exit::REFUSED, &["all of its 5 objects are excluded"])?;
+    let ended = exclude("*").arg("--exit-when-complete").run()?;
+    ended.expect_status(exit::REFUSED)?;
+    let text = ended.log_text();
+    ensure!(text.contains("all of its 5 objects are excluded") && !text.contains("protocol"), "{text}");
     expect_failure(&exclude("[a"), exit::USAGE, &["[a"])
 }
 

@@ -75,6 +75,10 @@ impl Plan<'_> {
             check_writable(model_dir).map_err(|error| other_users::explain(error, model_dir))?;
         }
 
+        if !is_left_to_other && let Destination::Directory(model_dir) = &self.destination {
+            check_unoccupied(model_dir, &self.listing.objects)?;
+        }
+
         let missing = self.missing_objects();
         let is_in_memory = if is_agent && self.spec().in_memory {
             MemoryFacts::for_objects(self.spec(), &missing).choose()?;
@@ -153,6 +157,26 @@ fn check_writable(model_dir: &Path) -> Result<()> {
             Err(Errno::ENOTDIR)
         };
         access.map_err(DirError::io("write in", existing))?;
+    }
+    Ok(())
+}
+
+/// Fails if the name of an object is taken by something that cannot be its file, in a folder that no load has used.
+fn check_unoccupied(model_dir: &Path, objects: &[Object]) -> Result<()> {
+    if model_dir.join(STATE_DIR).exists() {
+        return Ok(());
+    }
+
+    for object in objects.iter().filter(|object| !object.name.ends_with('/')) {
+        let path = model_dir.join(&object.name);
+        let what = match path.symlink_metadata() {
+            Ok(entry) if entry.is_dir() => "a directory",
+            Ok(entry) if entry.is_file() && entry.len() != object.size => {
+                "a file whose size differs from the object's"
+            }
+            _ => continue,
+        };
+        return Err(DirError::PathOccupied { path, what }.into());
     }
     Ok(())
 }

@@ -469,8 +469,7 @@ impl Walked {
 
     /// Applies the patterns, and fails if a selected entry cannot be an object.
     fn select(mut self, directory: &Directory, filter: &ObjectFilter) -> Result<Selection> {
-        let refuse = |reason| Error::Listing { target: directory.url(&directory.prefix), reason };
-        let (chosen, mut excluded) = select_some(self.listed, filter).map_err(refuse)?;
+        let (chosen, mut excluded) = select_some(self.listed, filter, &directory.url(&directory.prefix))?;
 
         if let Some((key, error)) =
             chosen.iter().find_map(|entry| self.errors.remove_entry(&entry.object.key))

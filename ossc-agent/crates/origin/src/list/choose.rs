@@ -13,7 +13,7 @@
 
 use super::listed::ListedObject;
 use super::patterns::{FilterResult, ObjectFilter};
-use crate::error::sanitize_for_log;
+use crate::error::{Error, Result, sanitize_for_log};
 use ossc_base::{ByteSize, Object, validate_object_name};
 
 /// Suffix with which Hadoop's clients mark a folder.
@@ -100,8 +100,12 @@ pub fn summarize_names(first: &[String], count: usize) -> String {
 /// The objects of a model, and the objects that the patterns excluded.
 pub(crate) type Selection = (Vec<ListedObject>, Vec<Object>);
 
-/// Like [`select_model_objects`], but fails if the listing contains objects and all of them are excluded.
-pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) -> Result<Selection, String> {
+/// Like [`select_model_objects`], but fails if the listing of `url` contains objects and all of them are excluded.
+pub(crate) fn select_some(
+    listed: Vec<ListedObject>,
+    patterns: &ObjectFilter,
+    url: &str,
+) -> Result<Selection> {
     let count = listed.len();
     let (chosen, excluded) = select_model_objects(listed, patterns);
     if chosen.is_empty() && count > 0 {
@@ -110,7 +114,7 @@ pub(crate) fn select_some(listed: Vec<ListedObject>, patterns: &ObjectFilter) ->
         if !patterns.name_start.is_empty() {
             return Ok(Selection::default());
         }
-        return Err(format!("all of its {count} objects are excluded; hint: check --include and --exclude"));
+        return Err(Error::AllExcluded { target: url.to_owned(), count });
     }
     Ok((chosen, excluded))
 }

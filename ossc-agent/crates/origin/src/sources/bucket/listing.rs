@@ -151,8 +151,7 @@ async fn list_folder<B: Bucket>(bucket: &B, prefix: &str, filter: &ObjectFilter)
         entry.object.name.insert_str(0, &filter.name_start);
     }
 
-    let (chosen, excluded) =
-        select_some(listed, filter).map_err(|reason| session.bad_listing(prefix, &reason))?;
+    let (chosen, excluded) = select_some(listed, filter, &session.object_url(prefix))?;
     Ok((resolve_symlinks(bucket, chosen).await?, excluded))
 }
 

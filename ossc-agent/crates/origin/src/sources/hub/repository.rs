@@ -152,8 +152,7 @@ impl Repository {
         // `copies` are the weights in the redundant formats.
         let (listed, copies) =
             if self.is_hub && filter.is_empty() { split_off_copies(listed) } else { (listed, Vec::new()) };
-        let (chosen, excluded) =
-            select_some(listed, filter).map_err(|reason| self.session.bad_listing(prefix, &reason))?;
+        let (chosen, excluded) = select_some(listed, filter, &self.session.object_url(prefix))?;
         Ok((chosen, [excluded, copies].concat()))
     }
 }
