@@ -65,15 +65,25 @@ impl Loads {
         }
     }
 
-    /// Finds or starts the download of a version.
-    fn join(&self, settings: &ModelSettings, version: &Version) -> Result<Rc<Load>, ossc_sys::Error> {
+    /// Whether a download of this version is running, and has found room.
+    pub(super) fn is_placed(&self, version: &Version) -> bool {
+        self.find(version).is_some_and(|load| load.progress.borrow().model_dir.is_some())
+    }
+
+    /// The download of a version that has not ended.
+    fn find(&self, version: &Version) -> Option<Rc<Load>> {
         let can_join = |load: &&Rc<Load>| {
             load.version.model == version.model
                 && load.version.consists_of(&version.objects)
                 && load.progress.borrow().end.is_none()
         };
-        if let Some(load) = self.running.borrow().iter().find(can_join) {
-            return Ok(Rc::clone(load));
+        self.running.borrow().iter().find(can_join).cloned()
+    }
+
+    /// Finds or starts the download of a version.
+    fn join(&self, settings: &ModelSettings, version: &Version) -> Result<Rc<Load>, ossc_sys::Error> {
+        if let Some(load) = self.find(version) {
+            return Ok(load);
         }
 
         let phase = Phase::CatalogModel { settings: Box::new(settings.clone()), version: version.clone() };

@@ -4,7 +4,7 @@
 //! least that serves it:
 //!
 //! - A file of a cached model comes from the cache.
-//! - A small file, such as a configuration, is loaded alone, as if it were a model.
+//! - A small file, such as a configuration, is loaded alone, as if it were a model, unless its model is being loaded.
 //! - Weights that are opened lazily get a lazy descriptor, and a read of their header fetches only that.
 //! - Anything else loads the model.
 
@@ -234,11 +234,11 @@ impl Server {
         let version = self.readings.borrow_mut().open(pid, name, offered);
         let Some(object) = version.find(name) else { return Ok(Answer::Nothing) };
 
+        if !is_weights(name, object.size) {
+            return Ok(Answer::Whole(self.open_small(&version, object).await?));
+        }
         if let Some(file) = self.open_cached(&version, object)? {
             return Ok(Answer::Whole(file));
-        }
-        if !is_weights(name, object.size) {
-            return Ok(Answer::Whole(self.open_alone(object).await?));
         }
         if is_lazy && self.allows_lazy_open && !is_about_to_load(pid, name) {
             return self.open_lazily(&version, object);
@@ -294,13 +294,20 @@ impl Server {
         Ok(Some(file))
     }
 
-    /// Loads a small file without the rest of its model.
-    async fn open_alone(&self, object: &Object) -> Result<File, Failure> {
+    /// Opens a small file, and loads it without the rest of its model if nothing else brings it.
+    ///
+    /// The file must keep its inode when its model becomes complete, because cp(1) skips a file that changes it.
+    async fn open_small(&self, version: &Version, object: &Object) -> Result<File, Failure> {
         let alone = Version { model: ModelPath::File(object.name.clone()), objects: vec![object.clone()] };
-        match self.open_cached(&alone, object)? {
-            Some(file) => Ok(file),
-            None => self.load(&alone, object).await,
+        for holder in [&alone, version] {
+            if self.loads.is_placed(holder) {
+                return self.load(holder, object).await;
+            }
+            if let Some(file) = self.open_cached(holder, object)? {
+                return Ok(file);
+            }
         }
+        self.load(&alone, object).await
     }
 
     async fn load(&self, version: &Version, object: &Object) -> Result<File, Failure> {

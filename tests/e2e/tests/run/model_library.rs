@@ -235,6 +235,28 @@ fn no_way_to_a_file_leads_to_zeros() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_small_file_keeps_its_inode_when_its_model_becomes_complete() -> anyhow::Result<()> {
+    let site = Site::new(&[])?;
+    site.put_model("m", 'm');
+    site.put("m/tokenizer.json", Object::bytes("{}"));
+    let stall = Rule::new(Fault::Stall { after: None, time: None }).operation(Operation::Get);
+    let last_shard = site.store().faults().add(stall.key("*m-2-of-2.safetensors"));
+    let inode = |name: &str| format!("os.fstat(os.open(path('m/{name}'), os.O_RDONLY)).st_ino");
+
+    let mut program = site.start()?;
+    let opened_before = program.evaluate(&inode("config.json"))?;
+    program.expect("weights('m/m-1-of-2.safetensors')", "m")?;
+    let opened_meanwhile = program.evaluate(&inode("tokenizer.json"))?;
+
+    last_shard.remove();
+    site.wait_for_downloads()?;
+    program.expect(&inode("config.json"), &opened_before)?;
+    program.expect(&inode("tokenizer.json"), &opened_meanwhile)?;
+    program.expect("shell('cp -r m ~/copy && cat ~/copy/*.json')", "m{}")?;
+    site.finish(program).map(drop)
+}
+
+#[test]
 fn damaged_bytes_fail_the_program_that_has_read_them() -> anyhow::Result<()> {
     let site = Site::new(&[("a.safetensors", 'a')])?;
     let mut program = site.start()?;
