@@ -166,12 +166,13 @@ fn inspect_file(
     cache_epoch: &str,
 ) -> Result<Result<InspectedFile, InvalidReason>> {
     let name = &record.name;
+    // A running load may publish the file meanwhile, so look at its hidden place first.
+    let hidden = state_dir::find_data_unlocked(model, name)?;
     let visible = match model.find(name) {
         Err(Error::PathOccupied { path, what }) => return Ok(Err(InvalidReason::ForeignFile { path, what })),
         entry => entry?,
     };
 
-    let hidden = state_dir::find_data_unlocked(model, name)?;
     let possible_places =
         [(visible, name.as_path().to_owned()), (hidden, state_dir::hidden_path(model, name))];
     // The reason to report if neither place has a valid file. An invalid file in one of them replaces this reason.
@@ -260,10 +261,13 @@ impl InspectedFile {
     /// fails if the file has been removed or replaced since the inspection, for example by a newer version.
     pub fn scrub(&self, model_dir: &Path, expected: Option<&Digest>) -> Result<Scrub> {
         let model = ModelDir::open_existing(model_dir)?;
-        let open =
-            |extra| open_in(model.root(), &self.relative_path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra);
-        // Some file systems do not support O_DIRECT (open(2)).
-        let file = open(OFlag::O_DIRECT).or_else(|_| open(OFlag::empty()));
+        let open = |path: &Path| {
+            let with = |extra| open_in(model.root(), path, OFlag::O_RDONLY | OFlag::O_NOFOLLOW | extra);
+            // Some file systems do not support O_DIRECT (open(2)).
+            with(OFlag::O_DIRECT).or_else(|_| with(OFlag::empty()))
+        };
+        // A running load may have published the file since the inspection.
+        let file = open(&self.relative_path).or_else(|_| open(self.record.name.as_path()));
         let file = file.context("open", &self.path)?;
 
         let stat = FileStat::of(&file).context("examine", &self.path)?;

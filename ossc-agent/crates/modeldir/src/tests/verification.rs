@@ -114,6 +114,23 @@ fn a_file_that_is_marked_as_wrong_never_comes_back() {
 }
 
 #[test]
+fn a_file_is_scrubbed_although_it_was_published_after_its_inspection() {
+    let (scratch, objects) = (Scratch::new(Kind::Tmpfs), vec![blocks("a", 3)]);
+    let dir = &scratch.config.model_dir;
+    let model_files = ModelFiles::open(&scratch.config, objects.clone()).unwrap();
+    complete(&model_files.files()[0]);
+    model_files.close(|| ()).unwrap();
+    drop(model_files);
+
+    let inspection = crate::inspect(dir, "", objects.clone()).unwrap();
+    let found = inspection.files[0].1.as_ref().unwrap();
+    assert!(!found.is_visible());
+
+    ModelFiles::open(&scratch.config, objects).unwrap().publish_all().unwrap();
+    assert_eq!(found.scrub(dir, None).unwrap().corrupt, []);
+}
+
+#[test]
 fn a_file_that_was_truncated_during_its_load_is_not_complete() {
     for kind in KINDS {
         // After block 1, the write of the last block restores the size. After block 2, the file stays short.
