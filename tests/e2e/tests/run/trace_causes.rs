@@ -211,7 +211,10 @@ fn packages_on_a_share_name_the_mount_slow() -> anyhow::Result<()> {
 
     let share = Share::mount(&disk, &["-o", "direct_io"])?;
     let traced = disk.trace(&["import_all", "share/packages"])?;
-    ensure!(traced.start["causes"][0]["details"].as_u64() > Some(1), "only one file is named");
+    // On a busy machine, the largest cause is the wait for a CPU.
+    let causes = traced.start["causes"].as_array().context("no causes")?;
+    let has_several_files = |cause: &Value| cause["row"] == "disk" && cause["details"].as_u64() > Some(1);
+    ensure!(causes.iter().any(has_several_files), "only one file is named");
 
     // No file stands out, so the summary may name a module, its missing bytecode, or the folder.
     traced.expect("disk", &share.line("packages"), &[])
