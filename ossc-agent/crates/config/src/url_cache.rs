@@ -285,7 +285,7 @@ impl UrlCache {
         can_narrow.then(|| self.with_weights(Self::WEIGHTS))
     }
 
-    /// The same URL for a command with another rule for the weights.
+    /// The cache of this URL, as a command that needs these `weights` sees it.
     #[must_use]
     pub fn with_weights(&self, weights: Weights) -> Self {
         Self { weights, ..self.clone() }

@@ -1,7 +1,7 @@
 //! Measures how much disk and memory the copies of models may use.
 //!
-//! A [copy](crate::model_copy) stays after its last pod has gone, until the space is needed. [`Space`] computes how many
-//! copies must go. This module gives it the sizes and limits of a node.
+//! A [copy](crate::model_copy) stays after its last pod has gone, until the space is needed. [`Space`] computes how
+//! many copies must go. This module gives it the sizes and limits of a node.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! Gives the link to the bytes that readers wait for.
 //!
 //! The scheduler hands out awaited blocks first, but that is not enough behind a distant store. Dozens of connections
-//! share the link equally there, so each needs seconds for a block. Requests for other files would keep their shares for
-//! that long, and so would those that begin while the last awaited blocks are in flight.
+//! share the link equally there, so each needs seconds for a block. Requests for other files would keep their shares
+//! for that long, and so would those that begin while the last awaited blocks are in flight.
 //!
 //! - The last awaited blocks are fetched in [parts](crate::parts), so that all connections work for the readers until
 //!   the last part has been handed out.

@@ -6,7 +6,8 @@
 //!
 //! Vector instructions can calculate 16 MD5s at once, one in each lane. The tasks that a thread runs together are a
 //! *batch*. A full batch takes only about twice as long as one task. But the parts of a file arrive one after the
-//! other, so the early tasks have to wait until a batch is full, or until the load is about to end. Other algorithms gain nothing from batches.
+//! other, so the early tasks have to wait until a batch is full, or until the load is about to end. Other algorithms
+//! gain nothing from batches.
 //!
 //! This module does no I/O and reads no clock. The threads of the module `hashers` call it under a lock.
 
@@ -17,8 +18,8 @@ use std::time::{Duration, Instant};
 use ossc_base::{Algorithm, Digest};
 use ossc_sys::md5::LANES;
 
-/// The size of the largest part or file that waits for a full batch. Among the common upload tools, s5cmd has the largest
-/// parts by default, with 50 MiB.
+/// The size of the largest part or file that waits for a full batch. Among the common upload tools, s5cmd has the
+/// largest parts by default, with 50 MiB.
 ///
 /// A batch of such parts takes about 0.2 s, so waiting delays the end of a load by at most that time.
 pub(super) const MAX_WAITING_BYTES: u64 = 64 << 20;

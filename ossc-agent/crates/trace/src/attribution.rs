@@ -7,7 +7,8 @@
 //! - [Samples](crate::samples), taken from time to time, show what each thread waits for. They measure no durations.
 //!
 //! In each sample, one wait is [blamed](crate::blame). This module divides the time of an interval among the samples
-//! within it, and moves each share to the row of the blamed wait. The sum of all rows does not change. The module does no I/O.
+//! within it, and moves each share to the row of the blamed wait. The sum of all rows does not change. The module does
+//! no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -27,8 +28,8 @@ const CAUSES_MAX: usize = 100;
 const LONG_NS: u64 = 100_000_000;
 /// Maximum number of such waits. The longest are kept.
 const LONG_WAITS_MAX: usize = 1000;
-/// How far away a sample may be from an interval that has no sample of its own. The sampler's pauses are shorter, except
-/// late in a start, where they are much shorter than an interval.
+/// How far away a sample may be from an interval that has no sample of its own. The sampler's pauses are shorter,
+/// except late in a start, where they are much shorter than an interval.
 const REACH_NS: u64 = 250_000_000;
 
 /// The samples' times, each with what the sample shows. They are in the order of time.

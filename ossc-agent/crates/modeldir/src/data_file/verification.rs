@@ -28,7 +28,7 @@ use ossc_sys::file::{FileStat, modes};
 /// The file size up to which [`File::finalize`] computes the digest itself, instead of leaving that to the caller.
 /// Hashing that many bytes takes about 2 ms.
 const MAX_INLINE_HASH: u64 = 1 << 20;
-/// The same limit for MD5. It is lower, because the caller hashes many files at once, in a tenth of the CPU time.
+/// [`MAX_INLINE_HASH`] for MD5. It is lower, because the caller hashes many files at once, in a tenth of the CPU time.
 const MAX_INLINE_MD5: u64 = 64 << 10;
 
 /// Result of [`File::finalize`].

@@ -11,8 +11,8 @@
 //! - `view` serves the folder that shows a library of models.
 //! - `connector` starts or joins the download if the program was not started by the subcommand `run`.
 //!
-//! Only `connector` and `view` keep state. The other modules take no lock in memory either, so they work after fork(2) and in
-//! signal handlers.
+//! Only `connector` and `view` keep state. The other modules take no lock in memory either, so they work after fork(2)
+//! and in signal handlers.
 
 #![no_std]
 #![expect(unsafe_code, reason = "it stands in for functions of the C library")]

@@ -352,7 +352,8 @@ impl Call {
             return return_path(&path, buffer);
         }
 
-        // A file in memory has no path, and a file of a view has none that lasts. So report the path of the placeholder.
+        // A file in memory has no path, and a file of a view has none that lasts. So report the path of the
+        // placeholder.
         let resolve_placeholder = || match placeholder::real_path(text(self.words[0]), MAX_LINKS) {
             Some(path) => return_path(&path, buffer),
             None => self.run(),
