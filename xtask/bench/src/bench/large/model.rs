@@ -240,6 +240,7 @@ impl Model {
             let events = log.lines().filter_map(Event::parse).filter(move |event| event.is(name));
             events.map(|event| event.timestamp.duration_since(began).as_secs_f64())
         };
+        ensure!(!log.contains(r#""way":"download_first""#), "the reader started after the load:\n{log}");
         ensure!(times("learned_order_found").next().is_some() == case.has_order, "{log}");
         let (first, last) =
             times("file_completed").next().zip(times("file_completed").next_back()).context(log.clone())?;
@@ -273,7 +274,8 @@ impl Model {
         line += &format!(" --block-size 128KiB --log-format json --log-level info {options}");
         line += if case.store_encrypts() { " --ca-file ca.pem" } else { "" };
         line += match (case.program, case.place) {
-            (Program::HeldAtOpen, Place::Memory) => " --in-memory",
+            (Program::HeldAtOpen | Program::HeldAtMmap, Place::Memory) => " --sudo --in-memory",
+            (Program::HeldAtOpen | Program::HeldAtMmap, _) => " --sudo",
             (Program::Preloaded(_), _) => " --in-memory --ld-preload on",
             _ => "",
         };
