@@ -15,9 +15,6 @@ pub const LOAD_COMPLETED: &str = "load_completed";
 /// How many bytes came from the store and from peers. Logged once, at the end of a load.
 pub const PEER_STATS_REPORTED: &str = "peer_stats_reported";
 
-/// Message of [`LOAD_COMPLETED`] in agents without the field `event`, which `bench --loads` can still measure.
-const OLD_LOAD_COMPLETED: &str = "all files complete";
-
 /// One event.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Event {
@@ -41,11 +38,7 @@ pub struct Event {
 impl Event {
     /// Parses a line of the log. `None` if the line is not an event.
     pub fn parse(line: &str) -> Option<Self> {
-        let mut event: Self = serde_json::from_str(line).ok()?;
-        if event.name.is_none() && event.message == OLD_LOAD_COMPLETED {
-            event.name = Some(LOAD_COMPLETED.to_owned());
-        }
-        Some(event)
+        serde_json::from_str(line).ok()
     }
 
     /// Whether the event has this stable name.
@@ -86,7 +79,7 @@ impl fmt::Display for Event {
 
 #[cfg(test)]
 mod tests {
-    use super::{Event, LOAD_COMPLETED};
+    use super::Event;
 
     #[test]
     fn only_events_of_the_agent_are_parsed() {
@@ -100,16 +93,5 @@ mod tests {
         assert_eq!(event.to_string(), "file complete  bytes=12  file=a b.gguf");
         assert!(Event::parse("llama.cpp: loading").is_none());
         assert!(Event::parse("{\"text\": 1}").is_none());
-    }
-
-    #[test]
-    fn completion_is_recognized_in_logs_without_event_names() {
-        let line = |message: &str| {
-            format!(
-                r#"{{"timestamp":"2025-01-02T03:04:05Z","level":"INFO","message":"{message}","target":"t"}}"#
-            )
-        };
-        assert!(Event::parse(&line("all files complete")).unwrap().is(LOAD_COMPLETED));
-        assert!(!Event::parse(&line("file complete")).unwrap().is(LOAD_COMPLETED));
     }
 }
