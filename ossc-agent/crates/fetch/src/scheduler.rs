@@ -592,8 +592,16 @@ impl BlockScheduler {
         is_single && !self.is_backing_off(file, now, Priority::Planned)
     }
 
-    /// The blocks that a reader of `range` is waiting for. One that reads from start to end needs the rest of its file.
+    /// The blocks for which a reader of `range` needs the link. One that reads from start to end needs the rest of its
+    /// file.
+    ///
+    /// There are none once the writes have been the limit. A request that [gave way](crate::awaited) to a saturated
+    /// file would be handed out again at once by the spillover, and would never end.
     pub(super) fn awaited_by(&self, file: FileId, range: ByteRange) -> Option<Extent> {
+        if self.has_contention {
+            return None;
+        }
+
         let read = self.file(file)?;
         let blocks = read.layout().blocks_of(range);
         let end = if read.is_read_through(range) { read.layout().block_count() } else { blocks.end };

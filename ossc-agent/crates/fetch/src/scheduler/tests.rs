@@ -308,6 +308,29 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
     }
 }
 
+#[tokio::test]
+async fn no_request_gives_way_to_a_file_from_which_requests_spill_over() {
+    let (slots, now) = (Arc::new(WriteSlots::new(2, 6)), Instant::now());
+    let mut scheduler = new_scheduler(1, &[40, 40]).with_spillover(Arc::clone(&slots), 6);
+    let whole_file = scheduler.layout(FileId(0)).unwrap().range_of_blocks(0..40);
+    scheduler.start_background();
+    scheduler.request(FileId(0), 0..40, Priority::Demand);
+    for _ in 0..20 {
+        scheduler.next(BLOCK, 0, now).unwrap();
+    }
+    assert_eq!(scheduler.awaited_by(FileId(0), whole_file), Some(Extent { file: FileId(0), blocks: 0..40 }));
+
+    let mut writers = Vec::new();
+    for _ in 0..20 {
+        writers.push(slots.acquire(FileId(0), false).await);
+    }
+    scheduler.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
+
+    let files = [(); 2].map(|()| scheduler.next(BLOCK, 0, now).unwrap().0.file.0);
+    assert_eq!(files, [0, 1]);
+    assert_eq!(scheduler.awaited_by(FileId(0), whole_file), None);
+}
+
 /// Peers that have only these files.
 struct OnlyFiles(Range<u32>);
 
