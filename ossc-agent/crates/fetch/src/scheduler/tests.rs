@@ -310,7 +310,8 @@ async fn requests_spill_over_at_each_priority_while_the_first_file_is_saturated(
 
 #[tokio::test]
 async fn no_request_gives_way_to_a_file_from_which_requests_spill_over() {
-    let (slots, now) = (Arc::new(WriteSlots::new(2, 6)), Instant::now());
+    let slots = Arc::new(WriteSlots::new(2, 6));
+    let now = Instant::now();
     let mut scheduler = new_scheduler(1, &[40, 40]).with_spillover(Arc::clone(&slots), 6);
     let whole_file = scheduler.layout(FileId(0)).unwrap().range_of_blocks(0..40);
     scheduler.start_background();
@@ -326,8 +327,10 @@ async fn no_request_gives_way_to_a_file_from_which_requests_spill_over() {
     }
     scheduler.block_ready(FileId(0), BlockIndex(0), BlockState::Origin);
 
-    let files = [(); 2].map(|()| scheduler.next(BLOCK, 0, now).unwrap().0.file.0);
-    assert_eq!(files, [0, 1]);
+    let (first, _) = scheduler.next(BLOCK, 0, now).unwrap();
+    let (second, _) = scheduler.next(BLOCK, 0, now).unwrap();
+    assert_eq!(first.file, FileId(0), "the window has room for one more block");
+    assert_eq!(second.file, FileId(1), "the next request spills over");
     assert_eq!(scheduler.awaited_by(FileId(0), whole_file), None);
 }
 
