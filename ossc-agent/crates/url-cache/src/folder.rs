@@ -141,7 +141,8 @@ pub(crate) fn is_elsewhere(dir: &VersionDir, cache: &UrlCache) -> bool {
 
 /// Keeps what `download --cache` has provided in `model_dir` from being evicted. Does nothing for another command.
 ///
-/// A named version is pinned itself. Otherwise the pin is for whichever version of the URL is the newest.
+/// The directory of a named version is pinned itself, and keeps its path. Otherwise the pin is for whichever version of
+/// the URL is the newest.
 pub fn pin(cache: &UrlCache, model_dir: &Path) {
     if !cache.pins {
         return;
@@ -243,7 +244,8 @@ impl FolderLock {
 
     /// Creates an empty directory, with the lowest number that no program uses. The directory has no version yet.
     ///
-    /// If an unused directory has that number, it is renamed to a higher number, unless it has files of the user.
+    /// If an unused directory has that number, it is renamed to a higher number, unless it is pinned or has files of the
+    /// user.
     pub(crate) fn create_dir(&self, cache: &UrlCache) -> io::Result<VersionDir> {
         let lowest_numbered = |fits: &dyn Fn(&VersionDir) -> bool| {
             let mut number = 0;
@@ -258,7 +260,8 @@ impl FolderLock {
         };
         let is_free = |dir: &VersionDir| !dir.path.exists();
         let gives_way = |dir: &VersionDir| {
-            !dir.is_in_use() && !dir.has_user_files() && dir.move_to(&lowest_numbered(&is_free)).is_ok()
+            let keeps_path = dir.is_in_use() || dir.label().is_pinned || dir.has_user_files();
+            !keeps_path && dir.move_to(&lowest_numbered(&is_free)).is_ok()
         };
         let dir = lowest_numbered(&|dir| is_free(dir) || gives_way(dir));
 
@@ -301,7 +304,7 @@ fn tag(root: &Path) -> io::Result<()> {
 
 /// Removes a directory, and its folder with the last one. Fails if a program or a load uses it.
 ///
-/// `heir` is a directory that has all its files, and takes over its choices and its pin.
+/// `heir` is a directory that has all its files, and takes over its choices.
 pub(crate) fn remove_unused(found: &Found, heir: Option<&VersionDir>) -> io::Result<()> {
     let lock = FolderLock::of(found.dir.folder());
     found.remove_locked(heir)?;
@@ -335,10 +338,7 @@ impl Found {
     pub(crate) fn remove_locked(&self, heir: Option<&VersionDir>) -> io::Result<()> {
         self.check_unused()?;
         if let Some(heir) = heir {
-            heir.edit_label(|label| {
-                label.choices.extend(self.dir.choices());
-                label.is_pinned |= self.dir.label().is_pinned;
-            })?;
+            heir.edit_label(|label| label.choices.extend(self.dir.choices()))?;
         }
         self.dir.remove()
     }

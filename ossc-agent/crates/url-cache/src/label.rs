@@ -20,7 +20,7 @@ pub(crate) struct Label {
     pub(crate) load: Option<String>,
     /// The [choices of files](ossc_config::UrlCache::choice) that the directory has all files for, once it is complete.
     pub(crate) choices: BTreeSet<String>,
-    /// Whether `download --cache` was asked for exactly this version.
+    /// Whether `download --cache` has provided this directory for a named version.
     pub(crate) is_pinned: bool,
     /// The space that the directory will take when its load has ended. Other loads do not count it as free.
     pub(crate) promised_bytes: u64,

@@ -1,7 +1,7 @@
 //! Decides which versions of a URL stay while there is room.
 //!
 //! These stay: the newest complete version, a load of a newer one, pinned versions, and one previous version for a rollback. That is the
-//! one which was used last. A directory also goes if another of its version has all its files.
+//! one which was used last. An unpinned directory also goes if another of its version has all its files.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -77,7 +77,7 @@ impl Facts {
     }
 }
 
-/// The directories of one version, the newest first. There is only one, except while files are being added.
+/// The directories of one version, the newest first. There are several only if files were added.
 #[derive(Debug)]
 pub(crate) struct Group(pub(crate) Vec<Facts>);
 
@@ -90,14 +90,6 @@ impl Group {
             {
                 Some(group) => group.0.push(facts),
                 None => groups.push(Self(vec![facts])),
-            }
-        }
-
-        // A pin is for the version, so it also covers a directory that is about to replace the pinned one.
-        for Self(members) in &mut groups {
-            let is_pinned = members.iter().any(|member| member.is_pinned);
-            for member in members {
-                member.is_pinned = is_pinned;
             }
         }
         groups
@@ -156,8 +148,9 @@ pub(crate) fn surplus(groups: &[Group], keep: Keep) -> Vec<Surplus> {
             } else {
                 keep != Keep::Newest && at == 0 && (position == 0 || facts.objects.is_some())
             };
-            // The user's files need the model beside them, and its links take no space.
-            let heir = group.heir_of(position).filter(|_| !facts.found.dir.has_user_files());
+            // The user relies on a pinned path, and their files need the model beside them. Its links take no space.
+            let heir =
+                group.heir_of(position).filter(|_| !facts.is_pinned && !facts.found.dir.has_user_files());
 
             if !is_wanted || heir.is_some() {
                 let heir = heir.map(|heir| heir.found.dir.clone());

@@ -9,7 +9,7 @@ use e2e::events::named;
 use e2e::scratch::run;
 use oss_server::{Dialect, Object};
 
-use super::{Site, WEIGHTS};
+use super::{Site, WEIGHTS, folder_of};
 use crate::run::machine::WAY_CHOSEN;
 
 /// The id in the first line of a start.
@@ -78,6 +78,31 @@ fn a_named_version_is_never_replaced_by_another() -> anyhow::Result<()> {
     site.expect(&start, "v1").map(drop)
 }
 
+/// Checks the text of the weights in the folder that a download has printed.
+fn expect_in_folder(printed: &str, text: &str) -> anyhow::Result<()> {
+    let weights = std::fs::read_to_string(Path::new(printed.trim()).join(WEIGHTS))?;
+    let found = weights.split_whitespace().next();
+    ensure!(found == Some(text), "{printed} has {found:?}, and not {text}");
+    Ok(())
+}
+
+#[test]
+fn a_pinned_version_keeps_its_path() -> anyhow::Result<()> {
+    let site = Site::roomy(Dialect::S3)?;
+    let good = release(&site, "v1")?;
+    let pinned = site
+        .command(&["download", "--cache", "--quiet", "--model-version", &good, &site.url("a")], exit::OK)?;
+
+    // Later releases still share one path.
+    site.upload("a", "v2");
+    let second = site.expect(&site.serve("a"), "v2")?;
+    site.upload("a", "v3");
+    let third = site.expect(&site.serve("a"), "v3")?;
+    ensure!(folder_of(&second) == folder_of(&third));
+
+    expect_in_folder(&pinned, "v1")
+}
+
 #[test]
 fn a_pinned_version_outlasts_releases_and_names_a_changed_file() -> anyhow::Result<()> {
     let site = Site::roomy(Dialect::S3)?;
@@ -114,7 +139,8 @@ fn a_pinned_version_that_has_got_further_files_outlasts_a_prune() -> anyhow::Res
     drop(reader);
 
     site.command(&["cache", "prune"], exit::OK)?;
-    site.expect_cached(&["v1", "v2"])
+    site.expect_cached(&["v1", "v2"])?;
+    expect_in_folder(&pinned, "v1")
 }
 
 #[test]
