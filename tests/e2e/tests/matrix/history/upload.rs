@@ -92,13 +92,25 @@ impl Play<'_> {
 fn expected_beside(cell: Cell) -> Expected {
     match cell.entrance {
         // The processes of a folder share the version that is in use, and a claim has that of its driver's start.
-        Entrance::Connector => Expected::Model(Version::One),
-        Entrance::Volume if cell.has_copy_dir() => Expected::Model(Version::One),
+        Entrance::Connector => expected_of_replaced_version(cell),
+        Entrance::Volume if cell.has_copy_dir() => expected_of_replaced_version(cell),
         _ if cell.has_model_dir() => Expected::Error,
         _ if client_fills_disk(cell) => Expected::ModelOrError(Version::Two),
         // Both starts name the same `--copy-dir`.
         _ if cell.has_copy_dir() => Expected::ModelOrError(Version::Two),
         _ => Expected::Model(Version::Two),
+    }
+}
+
+/// What a process gets that stays on version one after the upload.
+///
+/// The source no longer has the bytes of a file that expires, which it may do at any moment
+/// (docs/reference/model-directory.md). Even then, the process gets no file of version two.
+fn expected_of_replaced_version(cell: Cell) -> Expected {
+    if cell.history == History::ExpiredFile {
+        Expected::ModelOrError(Version::One)
+    } else {
+        Expected::Model(Version::One)
     }
 }
 
@@ -109,10 +121,8 @@ fn client_fills_disk(cell: Cell) -> bool {
 
 /// Fails unless the worker of this start reads version one, and ends the start.
 fn check_worker(oracle: &Oracle<'_>, mut start: Start<'_>) -> anyhow::Result<()> {
-    // The source no longer has the bytes of a file that has expired. Even then, the worker gets no file of version two.
-    let may_fail = start.cell.history == History::ExpiredFile;
-    let expected =
-        if may_fail { Expected::ModelOrError(Version::One) } else { Expected::Model(Version::One) };
+    let expected = expected_of_replaced_version(start.cell);
+    let may_fail = expected != Expected::Model(Version::One);
 
     let report = start.run_worker()?;
     oracle.reading(start.cell, report, expected)?;
