@@ -88,17 +88,17 @@ pub struct Report {
     pub left_out: Vec<String>,
 }
 
-pub(super) const ADVICE_LOAD: &str = "run ossc-agent to load it";
-const ADVICE_RESUME: &str = "let ossc-agent finish the load, or run it again";
+pub(super) const ADVICE_LOAD: &str = "the next `download` or start loads it";
+const ADVICE_RESUME: &str = "let ossc-agent finish the load; the next `download` or start resumes it";
 const ADVICE_COPY: &str = "wait for the disk copy, if the disk has room for one";
-const ADVICE_RELOAD: &str = "run ossc-agent again to replace the file with the version in the source";
+const ADVICE_RELOAD: &str = "the next `download` or start replaces the file with the version in the source";
 const ADVICE_COMPARE: &str =
-    "run ossc-agent again: it compares the file with the object, and sets it aside if they differ";
-pub(super) const ADVICE_REFETCH: &str = "remove the file, and run ossc-agent to load it again";
-const ADVICE_MARKED: &str = "run ossc-agent again: it fetches the file again";
-const ADVICE_TAKE_OVER: &str =
-    "run ossc-agent: it adopts the file if the bytes match the object; otherwise move the file away";
-const ADVICE_REMOVE: &str = "run ossc-agent again to remove the file, which no longer belongs to the model";
+    "the next `download` or start compares the file with the object, and sets it aside if they differ";
+pub(super) const ADVICE_REFETCH: &str = "remove the file, and the next `download` or start fetches it again";
+const ADVICE_MARKED: &str = "the next `download` or start fetches the file again";
+const ADVICE_TAKE_OVER: &str = "the next `download` or start adopts the file if the bytes match the object; otherwise move the file away";
+const ADVICE_REMOVE: &str =
+    "the next `download` or start removes the file, which no longer belongs to the model";
 
 /// Compares the model directory with the bucket.
 ///
@@ -293,7 +293,8 @@ fn check_metadata(object: &Object, found: &Result<InspectedFile, InvalidReason>)
     match found.state {
         Completeness::Complete { verified, .. } => {
             let is_equal = loaded.crc64().is_none_or(|crc64| found.recorded_crc64() == Some(crc64));
-            file.checksum_agrees = verified && is_equal;
+            // The checksum of another version says nothing about the listed object.
+            file.checksum_agrees = verified && file.findings.is_empty();
             if !is_equal {
                 let what = "the checksum of its blocks differs from the object's";
                 file.add_finding(Status::Different, what, ADVICE_REFETCH);

@@ -12,6 +12,7 @@ use super::message::{print_error, print_message};
 use crate::agent::{Error, Outcome, Status};
 use crate::url_cache;
 use ossc_base::error_chain;
+use ossc_base::hint::Message;
 use ossc_origin::TlsError;
 use ossc_sys::command::{SIGNAL_STATUS_BASE, shell_status};
 
@@ -67,6 +68,9 @@ impl Exit {
 
     /// A problem on this machine: files cannot be stored or removed.
     pub(super) const LOCAL: Self = Self(4);
+
+    /// The store cannot be reached.
+    const UNREACHABLE: Self = Self(6);
 
     /// No agent (the process that loads a model) is running, or its load has not reached the requested state.
     pub(super) const NOT_YET: Self = Self(9);
@@ -132,12 +136,19 @@ pub(super) const NO_LOG_ON_STDERR: bool = false;
 /// (`log_on_stderr`).
 pub(super) fn report(error: &Error, log_on_stderr: bool) -> Exit {
     // If the error is a lack of space, `explain` adds a hint about unused models that could be removed.
-    let message = url_cache::explain(error);
+    let mut message = Message::parse(&url_cache::explain(error));
+    let exit = from_error(error);
+    if exit == Exit::UNREACHABLE && message.hints.is_empty() {
+        message
+            .hints
+            .push("check the endpoint and the network, or try again when the store is back".to_owned());
+    }
+
     tracing::error!(name: FATAL_ERROR, event = "agent_failed", "{message}");
     if !log_on_stderr {
         print_error(&message);
     }
-    from_error(error)
+    exit
 }
 
 /// The status for this kind of error. [`HELP`] explains the numbers.

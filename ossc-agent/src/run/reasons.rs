@@ -29,7 +29,7 @@ pub(super) enum NoAgent {
 impl fmt::Display for NoAgent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NeedsSudo => f.write_str("if you may use sudo, add --sudo to start it during the download"),
+            Self::NeedsSudo => f.write_str("with --sudo, an agent lets it start at once"),
             Self::Because(reason) => f.write_str(reason),
         }
     }

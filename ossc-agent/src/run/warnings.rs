@@ -85,7 +85,8 @@ pub(super) fn warn_in_memory_ignored(why: &str) {
 fn explain(obstacle: Option<&str>, no_agent: &NoAgent) -> String {
     match (obstacle, no_agent) {
         (_, NoAgent::NeedsSudo) => {
-            format!("{}; hint: if you may use sudo, add --sudo", obstacle.unwrap_or("it needs root"))
+            let problem = obstacle.unwrap_or("it needs an agent");
+            format!("{problem}; hint: add --sudo, which starts an agent as root")
         }
         (Some(obstacle), NoAgent::Because(reason)) => format!("{obstacle}; {reason}"),
         (None, NoAgent::Because(reason)) => reason.clone(),

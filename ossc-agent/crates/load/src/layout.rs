@@ -445,7 +445,7 @@ fn log_report(report: &OpenReport, started: Instant) {
         tracing::warn!(
             event = "update_started",
             replaced,
-            removed = ossc_origin::summarize_names(removed, removed.len()),
+            removed = (!removed.is_empty()).then(|| ossc_origin::summarize_names(removed, removed.len())),
             "the loaded model differs from its source; updating it"
         );
     }

@@ -95,13 +95,13 @@ pub(in crate::run) fn why_no_agent(config: &Config) -> NoAgent {
     let file_system = folders.find_map(|path| File::open(path).and_then(FileSystem::of).ok());
     // An agent can block readers only on the file systems that `FileSystem` names, or on the tmpfs that it mounts.
     let is_unsupported = matches!(file_system, Some(FileSystem::Other(_)));
-    let can_hold_readers = config.in_memory || !is_unsupported;
+    if is_unsupported && !config.in_memory {
+        return NoAgent::Because("no agent can run on the folder's file system".to_owned());
+    }
 
-    let can_get_privileges =
-        || ossc_gate::new_group().is_ok() || sudo::can_provide(Capability::CAP_SYS_ADMIN);
-    if can_hold_readers && can_get_privileges() {
+    if ossc_gate::new_group().is_ok() || sudo::can_provide(Capability::CAP_SYS_ADMIN) {
         NoAgent::NeedsSudo
     } else {
-        NoAgent::Because("readers cannot wait in the kernel here".to_owned())
+        NoAgent::Because("no agent can run here without CAP_SYS_ADMIN".to_owned())
     }
 }

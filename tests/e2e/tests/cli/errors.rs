@@ -247,7 +247,7 @@ fn refused_connection_to_the_endpoint_is_reported() -> anyhow::Result<()> {
         &site,
         &site.agent().env("OSS_ENDPOINT", endpoint),
         exit::NETWORK,
-        &["refused", &address.to_string()],
+        &["refused", &address.to_string(), "check the endpoint"],
     )
 }
 

@@ -167,6 +167,7 @@ pub(crate) fn verify_detects_changed_objects() -> anyhow::Result<()> {
     server.put(&format!("{PREFIX}new.bin"), Object::synthetic(78, MIB));
     // Without that option, the missing shard would end the comparison.
     let text = expect_with(&site, &["--force-update"], DIFFERENT, DIFFERENT)?;
+    ensure!(!text.lines().any(|row| row.contains("different") && row.ends_with("agrees")), "{text}");
     expect_output(&text, &["the source has version", "no longer in the source", "never loaded", "1 of 4"])
 }
 
