@@ -273,6 +273,7 @@ impl OriginLimit {
             self.change(ClusterLimit { reads: limit.fallback, ..limit }, now);
         } else if age >= trial_time * PROBE_DELAY_IN_TRIALS
             && AT_LIMIT.contains(&(total.reads / allowed_reads))
+            && self.is_measured_accurately()
         {
             // The limit has been stable for a while, and the nodes use it fully. Start a probe, because the path may
             // have become faster. A probe multiplies the limit by the step's `headroom`, but by at least 1.5, the trial
@@ -316,6 +317,14 @@ impl OriginLimit {
 
     fn total(&self) -> OriginLoad {
         self.own.load + self.peer_load
+    }
+
+    /// Whether the reads are fast enough to receive [`MIN_BYTES`] each within a measurement.
+    ///
+    /// Otherwise the measured throughput varies by more than [`MIN_GAIN`]. A probe would take that for a gain, and would
+    /// add reads to a path that already has too many.
+    fn is_measured_accurately(&self) -> bool {
+        self.read_time(MIN_BYTES).is_some_and(|time| time <= MAX_WINDOW)
     }
 
     /// The current limit, or else an initial limit of `reads`.

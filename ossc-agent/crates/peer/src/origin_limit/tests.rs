@@ -69,6 +69,18 @@ fn the_limit_stays_near_what_the_path_needs_and_follows_it() {
 }
 
 #[test]
+fn noise_on_a_crowded_path_adds_no_reads() {
+    let mut pair = Pair::new();
+    pair.run(30, MB, MB);
+    let before = pair.reads();
+
+    // The path seems faster for a while, because slow reads report their bytes in bursts.
+    for path in [MB, MB * 1.4].repeat(10) {
+        assert_eq!(pair.run(20, MB, path), (before, before));
+    }
+}
+
+#[test]
 fn one_throttled_node_reduces_the_reads_of_all_once() {
     let mut pair = Pair::new();
     pair.run(3, MB, 50.0 * MB);
