@@ -18,8 +18,10 @@ mod scenario_run;
 mod simulate;
 
 use std::path::PathBuf;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use nix::sched::{CloneFlags, unshare};
 use xtask::{build, cmd};
 
 use self::report::Report;
@@ -116,6 +118,7 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
     }
     let target = cmd::root().join("target");
     let conditions = Conditions::observe(&target, args.write)?;
+    mount_bpf_file_system()?;
     let mut report = Report::new(args);
     let single = run_scenario(args, Scenario::Single, None, &target)?;
     let alone = single.seconds().first().copied().context("the single node did not complete")?;
@@ -139,6 +142,15 @@ pub(crate) fn cluster(args: &Args) -> Result<()> {
     ensure!(broken.is_empty(), "not completed: {}", broken.join(", "));
     ensure!(failed.is_empty(), "limits exceeded: {}", failed.join(", "));
     Ok(())
+}
+
+/// Mounts a bpf file system that ends with this process, so that all agents share one kernel lock.
+///
+/// Without one, each agent attaches its own eBPF programs, and the kernel runs all of them for each system call.
+fn mount_bpf_file_system() -> Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS).context("cannot create a mount namespace")?;
+    cmd::run_quietly(Command::new("mount").args(["--make-rprivate", "/"]))?;
+    cmd::run_quietly(Command::new("mount").args(["-t", "bpf", "bpf", "/sys/fs/bpf"]))
 }
 
 /// Runs a scenario in a new directory.

@@ -58,8 +58,8 @@ impl Node {
         let mut command = cmd::die_with_parent("nsenter");
         command.arg(format!("--net=/run/netns/{}", network.node(number))).arg("--");
         // All agents share one kernel, which would run the eBPF programs of every agent for each system call of any
-        // agent. Without observation and without CAP_KILL, the agents load no eBPF programs. Readers are held all the
-        // same.
+        // agent. Without observation and without CAP_KILL, the agents load only the kernel lock, which they share.
+        // Readers are held all the same.
         if scenario.uses_run() {
             // Linux divides the processors among sessions (sched(7), "The autogroup feature"), and each downloader has
             // its own. In one session, the last of 50 launchers would start half a minute late.
@@ -95,6 +95,8 @@ impl Node {
         command.args(["--log-level", if args.logs.is_some() { "debug" } else { "info" }]);
         if scenario.uses_run() {
             command.args(scenario.handicap().and_then(|handicap| handicap.flag(args.speed(), nodes - 1)));
+            // `sleep` never becomes ready. The timers of 50 nodes would watch it with a seventh of two processors.
+            command.env("OSSC_READY_COMMAND", "true");
             command.env("OSSC_PEERS_KEY", "the key of a test cluster");
             command.env("MASTER_ADDR", Network::address(0, nodes).to_string()).args(["sleep", "inf"]);
         } else {
