@@ -97,9 +97,10 @@ pub enum Error {
         path.display()
     )]
     View { path: PathBuf, source: io::Error },
-    /// A command needs a model that the user's cache lacks.
+    /// `verify` was given a URL that the user's cache lacks.
     #[error(
-        "the cache has no model of {url} from this endpoint; hint: `ossc-agent cache ls` lists its models"
+        "the cache has no model of {url} from this endpoint; hint: `ossc-agent cache ls` lists its models, \
+         and `verify --from URL --model-dir DIR` checks a folder of your own"
     )]
     NotCached { url: String },
     /// The state directory cannot be used.
