@@ -321,8 +321,8 @@ impl OriginLimit {
 
     /// Whether the reads are fast enough to receive [`MIN_BYTES`] each within a measurement.
     ///
-    /// Otherwise the measured throughput varies by more than [`MIN_GAIN`]. A probe would take that for a gain, and would
-    /// add reads to a path that already has too many.
+    /// Slower reads report their bytes in bursts, so the measured throughput varies by more than [`MIN_GAIN`]. A probe
+    /// would mistake a burst for a faster path, and would add reads to a path that already has too many.
     fn is_measured_accurately(&self) -> bool {
         self.read_time(MIN_BYTES).is_some_and(|time| time <= MAX_WINDOW)
     }

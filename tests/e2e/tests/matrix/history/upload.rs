@@ -12,7 +12,7 @@ use super::Play;
 use crate::matrix::cell::{Cell, Entrance, History, Place, Program, SourceKind, User};
 use crate::matrix::entrance::{SERVER_DONE, Start};
 use crate::matrix::model::{LAST_SHARD, SHARDS, Version};
-use crate::matrix::node::Node;
+use crate::matrix::node::{Node, TIME_LIMIT, retry};
 use crate::matrix::oracle::{Expected, Oracle};
 use crate::matrix::rules::{self, private};
 
@@ -81,6 +81,13 @@ impl Play<'_> {
         };
         if expected == Expected::Error {
             self.oracle.note(self.oracle.logged(&second, "hint").context("rule 2, the refusal"));
+        }
+        if !has_model && expected == Expected::ModelOrError(Version::One) {
+            let has_lost_file = || {
+                ensure!(self.node.transcript().contains("file_failed"), "an error, but no file was lost");
+                Ok(())
+            };
+            retry(TIME_LIMIT, has_lost_file)?;
         }
 
         ensure!(second.end_program()? == has_model, "its status contradicts what its program has got");
